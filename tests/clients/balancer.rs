@@ -46,7 +46,9 @@ impl Balancer {
     /// Starts a load balancer with one listener for each of `pools`.
     pub async fn start(kind: BalancerKind, uses_grpc: bool, pools: &[&[&Proxy]]) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let (home, file) = (directory.path().to_str().unwrap(), directory.path().join("config"));
+        let home = directory.path().to_str().unwrap();
+        let file = directory.path().join("config");
+
         // Another test can take a free port before the load balancer binds it.
         loop {
             let listeners: Vec<_> = pools.iter().map(|pool| (free_port(), *pool)).collect();
@@ -64,6 +66,7 @@ impl Balancer {
                 }
             };
             std::fs::write(&file, config).unwrap();
+
             let mut command = Command::new(program);
             // Debian installs both programs in a directory that only root has on PATH.
             command
@@ -73,6 +76,7 @@ impl Balancer {
             let mut process = Process::spawn(
                 command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()),
             );
+
             let is_listening = || {
                 listeners
                     .iter()
@@ -90,6 +94,7 @@ impl Balancer {
                     listeners.iter().map(|(port, _)| format!("http://127.0.0.1:{port}")).collect();
                 return Self { urls, _process: process, _directory: directory };
             }
+
             let is_port_taken =
                 |(port, _): &(u16, _)| std::net::TcpListener::bind(("127.0.0.1", *port)).is_err();
             assert!(
@@ -108,6 +113,7 @@ fn nginx_config(home: &str, uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> 
     for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
         writeln!(config, "{kind}_temp_path {home}/{kind};").unwrap();
     }
+
     let (protocol, pass) =
         if uses_grpc { ("http2", "grpc_pass grpc") } else { ("", "proxy_pass http") };
     for (port, pool) in listeners {
@@ -127,12 +133,13 @@ fn haproxy_config(uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> String {
     let mut config =
         "global\nnoreuseport\nmaxconn 4096\ndefaults\nmode http\ntimeout connect 5s\ntimeout client 50s\ntimeout server 50s\n"
             .to_owned();
+
     let protocol = if uses_grpc { "proto h2" } else { "" };
     for (port, pool) in listeners {
         writeln!(config, "listen pool{port}\nbind 127.0.0.1:{port} {protocol}").unwrap();
-        pool.iter().for_each(|proxy| {
-            writeln!(config, "server s{} {} {protocol}", proxy.grpc.port(), proxy.grpc).unwrap()
-        });
+        for Proxy { grpc, .. } in *pool {
+            writeln!(config, "server s{} {grpc} {protocol}", grpc.port()).unwrap();
+        }
     }
     config
 }
@@ -142,6 +149,7 @@ fn haproxy_tcp_config(listeners: &[(u16, &[&Proxy])]) -> String {
         timeout connect 5s\ntimeout client 50s\ntimeout server 50s\ntimeout check 5s\n\
         option redispatch\noption httpchk GET /readyz\ndefault-server inter 500ms\n"
         .to_owned();
+
     for (port, pool) in listeners {
         writeln!(config, "listen pool{port}\nbind 127.0.0.1:{port}").unwrap();
         for Proxy { grpc, http, .. } in *pool {

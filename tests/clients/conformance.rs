@@ -37,23 +37,27 @@ async fn run_commands() {
             .await
             .unwrap(),
     };
-    let (first, mut rival) = (connect().await, None);
+
+    let first = connect().await;
+    let mut rival = None;
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    let (mut tasks, mut locks) = (JoinSet::new(), HashMap::new());
+    let mut tasks = JoinSet::new();
+    let mut locks = HashMap::new();
+
     while let Some(line) = lines.next_line().await.unwrap() {
         let command: Value = serde_json::from_str(&line).unwrap();
         if command["rival"] == true && rival.is_none() {
             rival = Some(connect().await);
         }
-        let (id, client) = (
-            command["id"].as_u64(),
-            rival.as_ref().filter(|_| command["rival"] == true).unwrap_or(&first).clone(),
-        );
-        let mut begin = || {
-            let (orders, ordered) = mpsc::unbounded_channel();
-            locks.insert(id, orders);
-            ordered
+
+        let id = command["id"].as_u64();
+        let client = rival.as_ref().filter(|_| command["rival"] == true).unwrap_or(&first).clone();
+        let mut register = || {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            locks.insert(id, sender);
+            receiver
         };
+
         match command["do"].as_str().unwrap() {
             "lose" | "outage" => {
                 match (double.as_ref().unwrap(), command["name"].as_str()) {
@@ -64,12 +68,12 @@ async fn run_commands() {
             }
             // Re-entry needs no enclosing block in Rust, so it uses plain guards.
             "lock" if command["block"] == true && command["reentrant"] != true => {
-                drop(tasks.spawn(run_block(client, begin(), command)))
+                drop(tasks.spawn(run_block(client, register(), command)))
             }
-            "lock" => drop(tasks.spawn(lock(client, begin(), command))),
-            "attach" => drop(tasks.spawn(attach(client, begin(), command))),
+            "lock" => drop(tasks.spawn(lock(client, register(), command))),
+            "attach" => drop(tasks.spawn(attach(client, register(), command))),
             "close" => drop(tasks.spawn(close(client, command))),
-            "lead" => drop(tasks.spawn(lead(client, begin(), command))),
+            "lead" => drop(tasks.spawn(lead(client, register(), command))),
             "leader" => drop(tasks.spawn(leader(client, command))),
             "block" => drop(tasks.spawn(block(command))),
             // If the lock's task has ended, there is nothing to release.
@@ -80,6 +84,7 @@ async fn run_commands() {
             }
         }
     }
+
     locks.clear();
     tasks.join_all().await;
     for client in rival.into_iter().chain([first]) {
@@ -120,16 +125,17 @@ type DurationSetter = fn(LockRequest, Duration) -> LockRequest;
 
 pub fn request(client: &Client, command: &Value) -> LockRequest {
     let mut request = client.lock(command["name"].as_str().unwrap_or_default());
-    let set: [(&str, DurationSetter); 5] = [
+    let setters: [(&str, DurationSetter); 5] = [
         ("ttl", LockRequest::ttl),
         ("wait", LockRequest::wait),
         ("notice", LockRequest::notice),
         ("at_most_for", LockRequest::max_hold),
         ("at_most_every", LockRequest::at_most_every),
     ];
-    for (name, set) in set {
+    for (name, set) in setters {
         request = duration_field(command, name).into_iter().fold(request, set);
     }
+
     if let Some(owner) = command["owner"].as_str() {
         request = request.owner(owner);
     }
@@ -142,13 +148,14 @@ pub fn request(client: &Client, command: &Value) -> LockRequest {
     if command["reentrant"] == true {
         request = request.reentrant();
     }
+
     let more_names = command["and"].as_array().into_iter().flatten();
     request = more_names.fold(request, |request, name| request.and(name.as_str().unwrap()));
     request = request.reason(command["reason"].as_str().unwrap_or_default());
     request.slots(command["slots"].as_u64().map_or(1, |slots| slots as u32))
 }
 
-async fn lock(client: Client, mut orders: FollowUpCommands, command: Value) {
+async fn lock(client: Client, mut follow_ups: FollowUpCommands, command: Value) {
     let request = request(&client, &command);
     let acquire = async {
         if command["try"] == true {
@@ -157,12 +164,13 @@ async fn lock(client: Client, mut orders: FollowUpCommands, command: Value) {
             request.acquire().await.map(Some)
         }
     };
-    let taken = tokio::select! {
-        taken = acquire => taken,
-        _ = orders.recv() => return emit(&command, "cancelled", json!({})),
+    let result = tokio::select! {
+        result = acquire => result,
+        _ = follow_ups.recv() => return emit(&command, "cancelled", json!({})),
     };
-    match taken {
-        Ok(Some(lease)) => hold(lease, orders, &command).await,
+
+    match result {
+        Ok(Some(lease)) => hold(lease, follow_ups, &command).await,
         Ok(None) => emit(&command, "busy", json!({})),
         Err(AcquireError::Contended(by)) => {
             let hold = client.hold(command["name"].as_str().unwrap()).await.ok().flatten();
@@ -180,11 +188,12 @@ async fn lock(client: Client, mut orders: FollowUpCommands, command: Value) {
     }
 }
 
-async fn run_block(client: Client, mut orders: FollowUpCommands, command: Value) {
+async fn run_block(client: Client, mut follow_ups: FollowUpCommands, command: Value) {
     let work = async |lease: &Lease| {
         emit_grant(&command, "held", lease);
-        orders.recv().await;
+        follow_ups.recv().await;
     };
+
     match client.with_lock(request(&client, &command), work).await {
         Ok(()) => emit(&command, "released", json!({})),
         Err(WithLockError::Lost(_)) => emit(&command, "not_held", json!({})),
@@ -192,9 +201,9 @@ async fn run_block(client: Client, mut orders: FollowUpCommands, command: Value)
     }
 }
 
-async fn attach(client: Client, orders: FollowUpCommands, command: Value) {
+async fn attach(client: Client, follow_ups: FollowUpCommands, command: Value) {
     match client.attach(command["lock_id"].as_str().unwrap(), request(&client, &command)).await {
-        Ok(Some(lease)) => hold(lease, orders, &command).await,
+        Ok(Some(lease)) => hold(lease, follow_ups, &command).await,
         Ok(None) => emit(&command, "not_held", json!({})),
         Err(error) => emit_error(&command, &error),
     }
@@ -205,34 +214,36 @@ async fn close(client: Client, command: Value) {
     emit(&command, "closed", json!({}));
 }
 
-async fn hold(mut lease: Lease, mut orders: FollowUpCommands, command: &Value) {
+async fn hold(mut lease: Lease, mut follow_ups: FollowUpCommands, command: &Value) {
     emit_grant(command, "held", &lease);
+
     let mut is_lost = false;
     loop {
-        let order = tokio::select! {
+        let follow_up = tokio::select! {
             lost = lease.lost(), if !is_lost => {
                 is_lost = true;
-                emit(command, "lost", json!({"detail": lost.detail, "valid_for": lease.valid_for().as_millis() as u64}));
+                let valid_for = lease.valid_for().as_millis() as u64;
+                emit(command, "lost", json!({"detail": lost.detail, "valid_for": valid_for}));
                 continue;
             }
-            order = orders.recv() => order,
+            follow_up = follow_ups.recv() => follow_up,
         };
+
         // Dropping the lease releases it.
-        let Some(order) = order else { return };
-        if order["do"] == "valid" {
+        let Some(follow_up) = follow_up else { return };
+        if follow_up["do"] == "valid" {
             let valid_for = if lease.is_valid() { lease.valid_for() } else { Duration::ZERO };
             emit(command, "valid", json!({"valid_for": valid_for.as_millis() as u64}));
             continue;
         }
-        if order["do"] == "downgrade" {
-            emit(
-                command,
-                if lease.downgrade().await.is_ok() { "downgraded" } else { "not_held" },
-                json!({}),
-            );
+
+        if follow_up["do"] == "downgrade" {
+            let event = if lease.downgrade().await.is_ok() { "downgraded" } else { "not_held" };
+            emit(command, event, json!({}));
             continue;
         }
-        if order["do"] == "detach" {
+
+        if follow_up["do"] == "detach" {
             lease = match lease.detach().await {
                 Ok(lock_id) => {
                     return emit(command, "detached", json!({"lock_id": lock_id.as_str()}));
@@ -243,7 +254,8 @@ async fn hold(mut lease: Lease, mut orders: FollowUpCommands, command: &Value) {
             emit(command, "invalid", json!({}));
             continue;
         }
-        let released = if order["failed"] == true {
+
+        let released = if follow_up["failed"] == true {
             lease.release_at_once().await
         } else {
             lease.release().await
@@ -265,7 +277,7 @@ impl Drop for LeadershipGuard<'_> {
     }
 }
 
-async fn lead(client: Client, mut orders: FollowUpCommands, command: Value) {
+async fn lead(client: Client, mut follow_ups: FollowUpCommands, command: Value) {
     let leading = client.lead(request(&client, &command), async |lease: Lease| {
         let work = async {
             emit_grant(&command, "leads", &lease);
@@ -286,12 +298,14 @@ async fn lead(client: Client, mut orders: FollowUpCommands, command: Value) {
             }
         }
     });
+
     tokio::select! {
         ended = leading => return match ended {
-            Ok(has_succeeded) => emit(&command, if has_succeeded { "done" } else { "failed" }, json!({})),
+            Ok(true) => emit(&command, "done", json!({})),
+            Ok(false) => emit(&command, "failed", json!({})),
             Err(error) => emit_error(&command, &error),
         },
-        _ = orders.recv() => {}
+        _ = follow_ups.recv() => {}
     }
     emit(&command, "cancelled", json!({}));
 }

@@ -38,8 +38,11 @@ impl ConformanceDriver {
             command.env_remove(name);
         }
         command.env("REDLOCKD_SERVER", urls.join(",")).stdin(Stdio::piped()).stdout(Stdio::piped());
+
         let mut process = Process::spawn(command);
-        let (input, output) = (process.stdin(), process.stdout());
+        let input = process.stdin();
+        let output = process.stdout();
+
         let lines = EventLog::default();
         let received = lines.clone();
         // The thread exits when the program closes its stdout.
@@ -52,6 +55,7 @@ impl ConformanceDriver {
                 }
             }
         });
+
         Self { process, input: Some(input), lines, seen: HashMap::new() }
     }
 
@@ -115,6 +119,11 @@ impl ConformanceDriver {
 
     pub async fn release(&mut self, id: u64, is: &str) {
         self.send_and_expect(json!({"do": "release", "id": id}), is).await;
+    }
+
+    /// Releases a lease whose work has failed, which also ends its `at_most_every` period.
+    pub async fn release_after_failure(&mut self, id: u64) {
+        self.send_and_expect(json!({"do": "release", "id": id, "failed": true}), "released").await;
     }
 
     /// Releases a lease whose lock is gone, and asserts that the program reports this. The loss

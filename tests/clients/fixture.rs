@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
 use redlockd::proto::{AcquireRequest, Granted, get_response::State};
 use tokio::task::JoinHandle;
 
@@ -16,6 +17,7 @@ use crate::support::*;
 /// Lease TTL for the scenarios. Renewal starts with two thirds of it left, which is the longest
 /// stall that the tests tolerate.
 pub const TTL: Duration = Duration::from_secs(5);
+pub const TTL_MS: u64 = TTL.as_millis() as u64;
 
 /// A TTL or wait time, in milliseconds, that no test reaches.
 pub const LONG_MS: u64 = 240_000;
@@ -26,13 +28,11 @@ pub fn setup_request(name: &str) -> AcquireRequest {
     AcquireRequest { ttl: millis(LONG_MS), wait: millis(LONG_MS), ..request_for(name) }
 }
 
-/// Starts a proxy that reaches the nodes through the returned gates.
+/// Starts a proxy that reaches the nodes through the returned gates. The nodes must have names.
 pub async fn proxy_behind_gates(cluster: &Cluster) -> (Proxy, Arc<Vec<FaultGate>>) {
     let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let urls = Vec::from_iter(gates.iter().map(FaultGate::url));
-    let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
-    wait_for_voting(&proxy, 3).await;
-    proxy.ready().await;
+    let proxy = cluster.proxy().urls(&urls).start().await;
     (proxy, gates)
 }
 
@@ -48,15 +48,14 @@ pub struct Servers {
 
 impl Servers {
     pub async fn start(program: &Program) -> Self {
-        let cluster = Cluster::start(3);
-        let first = Proxy::start_all_voting(&cluster, &[]).await;
+        let Deployment { cluster, proxy: first } = Deployment::nodes(3).patient().start().await;
         Self::with_first_proxy(program, cluster, first).await
     }
 
-    /// Adds the second proxy. A load balancer gets one address per proxy, so that the scenario still
-    /// knows which proxy serves the program.
+    /// Adds the second proxy. A load balancer gets one address per proxy, so that the scenario
+    /// still knows which proxy serves the program.
     pub async fn with_first_proxy(program: &Program, cluster: Cluster, first: Proxy) -> Self {
-        let second = Proxy::start_all_voting(&cluster, &[]).await;
+        let second = cluster.proxy().start().await;
         let balancer = match program.balancer {
             Some(kind) => {
                 Some(Balancer::start(kind, program.uses_grpc, &[&[&first], &[&second]]).await)
@@ -76,23 +75,37 @@ impl Servers {
 
     /// Waits until the first proxy has exactly `waiters` waiting clients.
     pub async fn wait_for_waiters(&self, waiters: u32) {
-        let waits = async || self.first.metric("redlock_waiters").await == f64::from(waiters);
-        until(&format!("{waiters} waiters"), || async { waits().await.then_some(()) }).await;
+        self.first.wait_for_metric("redlock_waiters", waiters).await;
+    }
+
+    /// Returns the sum of a metric series over both proxies.
+    pub async fn metric_total(&self, series: &str) -> f64 {
+        self.first.metric(series).await + self.second.metric(series).await
+    }
+
+    pub fn signal_proxies(&self, signal: Signal) {
+        self.first.process.signal(signal);
+        self.second.process.signal(signal);
+    }
+
+    /// Returns the longest remaining TTL of the lock's keys in milliseconds, or `None` if no node
+    /// stores the lock.
+    pub fn longest_pttl(&self, name: &str) -> Option<i64> {
+        self.cluster.nodes.iter().filter_map(|node| node.pttl(name)).max()
     }
 
     /// Deletes the lock's key on every node, simulating data loss.
     pub fn delete_keys(&self, name: &str) {
-        self.cluster
-            .nodes
-            .iter()
-            .for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
+        for node in &self.cluster.nodes {
+            node.cli(&["DEL", &format!("lock:{name}")]);
+        }
     }
 }
 
 /// The servers and the client program of a scenario that needs a network.
 pub struct ScenarioFixture {
     pub servers: Servers,
-    pub program: ConformanceDriver,
+    pub driver: ConformanceDriver,
 }
 
 impl ScenarioFixture {
@@ -101,30 +114,26 @@ impl ScenarioFixture {
     }
 
     pub fn with_servers(servers: Servers, program: Program) -> Self {
-        Self { program: ConformanceDriver::start(program.command, &servers.urls()), servers }
+        Self { driver: ConformanceDriver::start(program.command, &servers.urls()), servers }
     }
 
     /// Queues a competing client for the lock at the second proxy.
     pub async fn rival(&self, name: &str) -> RivalWaiter {
-        let (mut client, request) = (
-            self.servers.second.client().await,
-            AcquireRequest { wait: millis(LONG_MS), ..request_for(name) },
-        );
-        let taking = tokio::spawn(async move { granted(&mut client, request).await });
-        until("the rival to join the wait queue", || async {
-            (self.servers.second.metric("redlock_waiters").await == 1.0).then_some(())
-        })
-        .await;
-        RivalWaiter(taking)
+        let mut client = self.servers.second.client().await;
+        let request = AcquireRequest { wait: millis(LONG_MS), ..request_for(name) };
+        let waiter = tokio::spawn(async move { granted(&mut client, request).await });
+
+        self.servers.second.wait_for_metric("redlock_waiters", 1).await;
+        RivalWaiter(waiter)
     }
 
     /// Asserts repeatedly, for the duration `time`, that lease `id` is valid and the rival is still
     /// waiting.
     pub async fn assert_held_for(&mut self, id: u64, rival: &RivalWaiter, time: Duration) {
-        let began = Instant::now();
-        while began.elapsed() < time {
-            let valid_for = self.program.valid_for(id).await;
-            assert!(valid_for > 0 && valid_for <= TTL.as_millis() as u64, "{valid_for}");
+        let started = Instant::now();
+        while started.elapsed() < time {
+            let valid_for = self.driver.valid_for(id).await;
+            assert!(valid_for > 0 && valid_for <= TTL_MS, "{valid_for}");
             rival.assert_still_waiting();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -134,9 +143,10 @@ impl ScenarioFixture {
     /// cleanly.
     pub async fn release_and_finish(mut self, id: u64, token: u64, rival: RivalWaiter) {
         rival.assert_still_waiting();
-        self.program.release(id, "released").await;
+        self.driver.release(id, "released").await;
         rival.assert_acquires(&self.servers.second, token).await;
-        self.program.end().await;
+
+        self.driver.end().await;
         self.servers.cluster.wait_for_no_keys().await;
     }
 
@@ -156,7 +166,7 @@ pub struct RivalWaiter(JoinHandle<Granted>);
 impl RivalWaiter {
     #[track_caller]
     pub fn assert_still_waiting(&self) {
-        assert!(!self.0.is_finished(), "two have the lock");
+        assert!(!self.0.is_finished(), "two clients hold the lock");
     }
 
     /// Asserts that the rival acquires the lock with a fencing token greater than `above`, then

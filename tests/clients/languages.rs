@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use tokio::sync::OnceCell;
 
 use super::balancer::BalancerKind;
-use crate::support::{Cluster, Proxy, toolchains};
+use crate::support::{Deployment, toolchains};
 
 /// One of the two programs of a client that `README.md` describes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,6 +50,7 @@ pub async fn python(driver: Driver) -> Option<Program> {
     static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
     let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let probe = ["-c", "import sys; sys.exit(sys.version_info < (3, 9))"];
+
     IS_AVAILABLE.get_or_init(|| toolchains::probe("Python 3.9", &python, &probe)).then(|| {
         let mut command = Command::new(python);
         match driver {
@@ -67,6 +68,7 @@ pub async fn python(driver: Driver) -> Option<Program> {
 pub async fn node(driver: Driver) -> Option<Program> {
     static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
     let probe = ["--eval", "process.exit(AbortSignal.any ? 0 : 1)"];
+
     IS_AVAILABLE.get_or_init(|| toolchains::probe("Node 20.3", "node", &probe)).then(|| {
         let mut command = Command::new("node");
         command.arg(root().join(match driver {
@@ -85,6 +87,7 @@ pub async fn go(driver: Driver) -> Option<Program> {
     if !IS_AVAILABLE.get_or_init(|| toolchains::probe("Go", "go", &["version"])) {
         return None;
     }
+
     let mut command = Command::new(BINARY.get_or_init(|| build("go")).await);
     command.args((driver == Driver::Jobs).then_some("jobs"));
     Some(Program::json(command))
@@ -97,6 +100,7 @@ pub async fn java(driver: Driver) -> Option<Program> {
     if !IS_AVAILABLE.get_or_init(probe) {
         return None;
     }
+
     let build = BUILD.get_or_init(JavaBuild::new).await;
     Some(Program::grpc(build.command("SharedArchiveFile", driver)))
 }
@@ -113,10 +117,10 @@ impl JavaBuild {
         let class_path = build("java").await;
         let driver_jar = Path::new(class_path.split(':').next().unwrap());
         let built = Self { archive: driver_jar.with_extension("jsa"), class_path };
-        let cluster = Cluster::start(1);
-        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+
+        let deployment = Deployment::nodes(1).patient().start().await;
         let mut first_run = built.command("ArchiveClassesAtExit", Driver::Conformance);
-        first_run.env("REDLOCKD_SERVER", proxy.url()).stdin(Stdio::null());
+        first_run.env("REDLOCKD_SERVER", deployment.proxy.url()).stdin(Stdio::null());
         // If this fails, the drivers ignore the missing archive.
         tokio::process::Command::from(first_run).output().await.unwrap();
         built

@@ -1,7 +1,7 @@
 //! Conformance scenarios with a thousand locks.
 //!
-//! A busy machine can make a correct client lose a lease here. Each scenario therefore repeats after
-//! a loss, with new servers, a new program and longer times.
+//! A busy machine can make a correct client lose a lease here. Each scenario therefore repeats
+//! after a loss, with new servers, a new program and longer times.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -34,23 +34,30 @@ pub async fn a_thousand_leases(mut program: Program) {
 /// Holds a lease for each ID beyond its first expiry, and releases them. Returns `false` if the
 /// client reports a loss in time, or a timeout.
 async fn holds_all_leases(driver: &mut ConformanceDriver, ttl: Duration) -> bool {
-    let (ids, options) = (Vec::from_iter(IDS), json!({"ttl": ttl.as_millis(), "wait": LONG_MS}));
-    for some in ids.chunks(MAX_CALLS) {
-        some.iter()
-            .for_each(|id| driver.send(&lock_command(*id, &format!("a{id}"), options.clone())));
-        for id in some {
+    let ids = Vec::from_iter(IDS);
+    let options = json!({"ttl": ttl.as_millis(), "wait": LONG_MS});
+
+    for batch in ids.chunks(MAX_CALLS) {
+        for id in batch {
+            driver.send(&lock_command(*id, &format!("a{id}"), options.clone()));
+        }
+        for id in batch {
             driver.expect_event(*id, "held").await;
         }
         if driver.has_lost(&IDS) {
             return false;
         }
     }
+
     if !are_kept_for(driver, IDS, ttl).await {
         return false;
     }
-    for some in ids.chunks(MAX_CALLS) {
-        some.iter().for_each(|id| driver.send(&json!({"do": "release", "id": id})));
-        for id in some {
+
+    for batch in ids.chunks(MAX_CALLS) {
+        for id in batch {
+            driver.send(&json!({"do": "release", "id": id}));
+        }
+        for id in batch {
             // A release succeeds only if the nodes still store the lease.
             let event = driver.next_event(*id).await;
             assert_ne!(event["is"], "not_held", "the loss was not reported in time: {event}");
@@ -72,10 +79,12 @@ pub async fn a_backlog_of_acquires_does_not_delay_a_renewal(mut program: Program
         let mut driver =
             ConformanceDriver::start(&mut program.command, &[format!("http://{}", gate.address)]);
         driver.lock(1, "a", json!({"ttl": ttl.as_millis(), "wait": LONG_MS})).await;
+
         gate.set(GateFaults { delay: ttl / 20, ..GateFaults::default() });
-        IDS.for_each(|id| {
-            driver.send(&lock_command(id, &format!("b{id}"), json!({"ttl": LONG_MS})))
-        });
+        for id in IDS {
+            driver.send(&lock_command(id, &format!("b{id}"), json!({"ttl": LONG_MS})));
+        }
+
         if are_kept_for(&driver, 1..2, 2 * ttl).await {
             return driver.kill();
         }
@@ -85,10 +94,10 @@ pub async fn a_backlog_of_acquires_does_not_delay_a_renewal(mut program: Program
 
 /// Waits for `time`. Returns `false` as soon as one of the leases is reported as lost.
 async fn are_kept_for(driver: &ConformanceDriver, ids: Range<u64>, time: Duration) -> bool {
-    let began = Instant::now();
+    let started = Instant::now();
     until_within(time + TEST_TIMEOUT, "the end of the hold", async || {
         let is_kept = !driver.has_lost(&ids);
-        (!is_kept || began.elapsed() > time).then_some(is_kept)
+        (!is_kept || started.elapsed() > time).then_some(is_kept)
     })
     .await
 }

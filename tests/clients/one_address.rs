@@ -87,6 +87,7 @@ impl Holders {
             }
             driver.end().await;
         }
+
         drop(self.command.stdin());
         assert!(self.command.wait_for_exit().await.success());
     }
@@ -102,9 +103,9 @@ async fn leases_survive_a_partition_and_a_rolling_restart_behind_haproxy() {
     // The short form shares its machine with other tests.
     let ttl = if rolls.is_some() { DEFAULT_TTL } else { 2 * DEFAULT_TTL };
 
-    let cluster = Cluster::start(3);
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
     let (mut first, gates) = proxy_behind_gates(&cluster).await;
-    let mut second = Proxy::start_all_voting(&cluster, &[]).await;
+    let mut second = cluster.proxy().start().await;
     let balancer = Balancer::start(BalancerKind::HaproxyTcp, false, &[&[&first, &second]]).await;
     let mut holders = Holders::start(&balancer.urls, ttl).await;
 
@@ -136,8 +137,9 @@ async fn leases_survive_a_partition_and_a_rolling_restart_behind_haproxy() {
 #[tokio::test]
 #[ignore = "a stall of the machine would end the only connection; `make prove-haproxy` runs it"]
 async fn an_outage_of_all_proxies_opens_few_connections_and_keeps_the_last() {
-    let cluster = Cluster::start(3);
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
     let (proxy, gates) = proxy_behind_gates(&cluster).await;
+
     let mut clients = Vec::new();
     for (name, program) in libraries().await {
         let address = FaultGate::in_front_of(proxy.grpc.port()).await;

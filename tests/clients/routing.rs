@@ -7,58 +7,64 @@ use serde_json::json;
 
 use super::balancer::{Balancer, BalancerKind};
 use super::driver::lock_command;
-use super::fixture::{LONG_MS, ScenarioFixture, Servers, TTL, proxy_behind_gates, setup_request};
+use super::fixture::{
+    LONG_MS, ScenarioFixture, Servers, TTL, TTL_MS, proxy_behind_gates, setup_request,
+};
 use super::languages::Program;
 use crate::support::fault_gate::FaultGate;
 use crate::support::*;
 
 /// Cuts the first proxy off from the nodes while it serves a lease and a wait.
 pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
-    let cluster = Cluster::start(3);
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
     let (first, gates) = proxy_behind_gates(&cluster).await;
-    let mut stage = ScenarioFixture::with_servers(
-        Servers::with_first_proxy(&program, cluster, first).await,
-        program,
-    );
-    let mut other = stage.servers.second.client().await;
+    let servers = Servers::with_first_proxy(&program, cluster, first).await;
+    let mut fixture = ScenarioFixture::with_servers(servers, program);
+
+    let mut other = fixture.servers.second.client().await;
     let busy = granted(&mut other, setup_request("busy")).await;
-    let token = stage.program.lock(1, "a", json!({"ttl": TTL.as_millis() as u64})).await;
-    let rival = stage.rival("a").await;
-    stage.program.send(&lock_command(2, "busy", json!({"wait": LONG_MS})));
-    stage.servers.wait_for_waiters(1).await;
+    let token = fixture.driver.lock(1, "a", json!({"ttl": TTL_MS})).await;
+    let rival = fixture.rival("a").await;
+    fixture.driver.send(&lock_command(2, "busy", json!({"wait": LONG_MS})));
+    fixture.servers.wait_for_waiters(1).await;
 
     gates.iter().for_each(FaultGate::refuse);
-    stage.assert_held_for(1, &rival, 2 * TTL).await;
-    stage.program.lock(3, "new", json!({})).await;
+    fixture.assert_held_for(1, &rival, 2 * TTL).await;
+    fixture.driver.lock(3, "new", json!({})).await;
     release(&mut other, &busy.lock_id).await;
-    stage.program.expect_event(2, "held").await;
+    fixture.driver.expect_event(2, "held").await;
+
     for id in [2, 3] {
-        stage.program.release(id, "released").await;
+        fixture.driver.release(id, "released").await;
     }
-    stage.release_and_finish(1, token, rival).await;
+    fixture.release_and_finish(1, token, rival).await;
 }
 
 /// Waits for longer than one request may take, and than the timeouts of a load balancer.
 pub async fn a_long_wait_keeps_its_place(program: Program) {
     let wait = Duration::from_secs(if program.balancer.is_some() { 70 } else { 30 });
-    let mut stage = ScenarioFixture::start(program).await;
-    let mut other = stage.servers.first.client().await;
+    let mut fixture = ScenarioFixture::start(program).await;
+    let mut other = fixture.servers.first.client().await;
+
     let held = granted(&mut other, setup_request("a")).await;
-    stage.program.send(&lock_command(1, "a", json!({"wait": LONG_MS})));
-    stage.servers.wait_for_waiters(1).await;
+    fixture.driver.send(&lock_command(1, "a", json!({"wait": LONG_MS})));
+    fixture.servers.wait_for_waiters(1).await;
+
     // A client may start with a short request, to find a proxy that has a quorum.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let (mut client, request) =
-        (other.clone(), AcquireRequest { wait: millis(LONG_MS), ..request_for("a") });
+    let mut client = other.clone();
+    let request = AcquireRequest { wait: millis(LONG_MS), ..request_for("a") };
     let later = tokio::spawn(async move { granted(&mut client, request).await });
-    stage.servers.wait_for_waiters(2).await;
+    fixture.servers.wait_for_waiters(2).await;
+
     tokio::time::sleep(wait - Duration::from_secs(3)).await;
-    stage.servers.wait_for_waiters(2).await;
+    fixture.servers.wait_for_waiters(2).await;
+
     release(&mut other, &held.lock_id).await;
-    let first = stage.program.expect_event(1, "held").await["token"].as_u64().unwrap();
-    stage.program.release(1, "released").await;
+    let first = fixture.driver.expect_event(1, "held").await["token"].as_u64().unwrap();
+    fixture.driver.release(1, "released").await;
     assert!(token(&later.await.unwrap()) > first, "the later waiter came first");
-    stage.program.end().await;
+    fixture.driver.end().await;
 }
 
 /// Cancels a wait, holds a lease and crashes, through one address that balances over both proxies.
@@ -67,43 +73,33 @@ async fn works_behind(kind: BalancerKind, program: Program) {
         return;
     }
 
-    let (cluster, uses_grpc) = (Cluster::start(3), program.uses_grpc);
-    let (first, second) = (
-        Proxy::start_all_voting(&cluster, &[]).await,
-        Proxy::start_all_voting(&cluster, &[]).await,
-    );
-    let balancer = Balancer::start(kind, uses_grpc, &[&[&first, &second]]).await;
-    let mut stage = ScenarioFixture::with_servers(
-        Servers { cluster, first, second, balancer: Some(balancer) },
-        program,
-    );
-    let mut other = stage.servers.second.client().await;
-    let held = granted(&mut other, setup_request("a")).await;
-    stage.program.send(&lock_command(1, "a", json!({"ttl": LONG_MS, "wait": LONG_MS})));
-    let waiters = async || {
-        stage.servers.first.metric("redlock_waiters").await
-            + stage.servers.second.metric("redlock_waiters").await
-    };
-    until("the waiter", || async { (waiters().await > 0.0).then_some(()) }).await;
-    stage.program.cancel(1);
-    stage.program.expect_event(1, "cancelled").await;
-    release(&mut other, &held.lock_id).await;
-    stage.servers.cluster.wait_for_no_keys().await;
+    let Deployment { cluster, proxy: first } = Deployment::nodes(3).patient().start().await;
+    let second = cluster.proxy().start().await;
+    let balancer = Balancer::start(kind, program.uses_grpc, &[&[&first, &second]]).await;
+    let servers = Servers { cluster, first, second, balancer: Some(balancer) };
+    let mut fixture = ScenarioFixture::with_servers(servers, program);
+    let mut other = fixture.servers.second.client().await;
 
-    let token =
-        stage.program.lock(2, "a", json!({"ttl": TTL.as_millis() as u64, "wait": LONG_MS})).await;
-    let rival = stage.rival("a").await;
-    stage.assert_held_for(2, &rival, TTL).await;
-    stage.program.release(2, "released").await;
-    rival.assert_acquires(&stage.servers.second, token).await;
+    let held = granted(&mut other, setup_request("a")).await;
+    fixture.driver.send(&lock_command(1, "a", json!({"ttl": LONG_MS, "wait": LONG_MS})));
+    let waiters = || fixture.servers.metric_total("redlock_waiters");
+    until("the waiter", || async { (waiters().await > 0.0).then_some(()) }).await;
+
+    fixture.driver.cancel(1);
+    fixture.driver.expect_event(1, "cancelled").await;
+    release(&mut other, &held.lock_id).await;
+    fixture.servers.cluster.wait_for_no_keys().await;
+
+    let token = fixture.driver.lock(2, "a", json!({"ttl": TTL_MS, "wait": LONG_MS})).await;
+    let rival = fixture.rival("a").await;
+    fixture.assert_held_for(2, &rival, TTL).await;
+    fixture.driver.release(2, "released").await;
+    rival.assert_acquires(&fixture.servers.second, token).await;
 
     // The load balancer must not turn a lost connection into a release.
-    stage.program.lock(3, "b", json!({"ttl": LONG_MS, "wait": LONG_MS})).await;
-    stage.program.kill();
-    let sessions = async || {
-        stage.servers.first.metric("redlock_sessions").await
-            + stage.servers.second.metric("redlock_sessions").await
-    };
+    fixture.driver.lock(3, "b", json!({"ttl": LONG_MS, "wait": LONG_MS})).await;
+    fixture.driver.kill();
+    let sessions = || fixture.servers.metric_total("redlock_sessions");
     until("the sessions to end", || async { (sessions().await == 0.0).then_some(()) }).await;
     contended(&mut other, AcquireRequest { wait: seconds(1), ..request_for("b") }).await;
 }

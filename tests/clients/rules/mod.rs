@@ -21,15 +21,13 @@ pub use self::reentry::*;
 pub use self::validation::*;
 pub use self::waiting::*;
 use crate::driver::{ConformanceDriver, lock_command};
-use crate::fixture::{LONG_MS, Servers, TTL};
+use crate::fixture::{LONG_MS, Servers, TTL, TTL_MS};
 use crate::languages::Program;
 use crate::support::*;
 
-const TTL_MS: u64 = TTL.as_millis() as u64;
-
 /// A client's program, with either real servers or the client's test double.
 pub struct RuleFixture {
-    program: ConformanceDriver,
+    driver: ConformanceDriver,
     /// `None` for a test double.
     servers: Option<Servers>,
     /// The last command ID that the fixture chose. Scenarios use IDs below 1,000.
@@ -46,7 +44,7 @@ impl RuleFixture {
     pub async fn with_proxies(program: Program) -> Self {
         let servers = Servers::start(&program).await;
         Self {
-            program: ConformanceDriver::start(program.command, &servers.urls()),
+            driver: ConformanceDriver::start(program.command, &servers.urls()),
             servers: Some(servers),
             last_id: 1_000,
         }
@@ -55,7 +53,7 @@ impl RuleFixture {
     pub async fn with_double(mut program: Program) -> Self {
         program.command.env("CONFORMANCE_DOUBLE", "1");
         Self {
-            program: ConformanceDriver::start(program.command, &[]),
+            driver: ConformanceDriver::start(program.command, &[]),
             servers: None,
             last_id: 1_000,
         }
@@ -69,51 +67,49 @@ impl RuleFixture {
     /// Sends a command under a new ID, and returns its event.
     async fn call(&mut self, command: Value, is: &str) -> Value {
         let command = with(command, json!({"id": self.next_id()}));
-        self.program.send_and_expect(command, is).await
+        self.driver.send_and_expect(command, is).await
     }
 
     /// Requests a lock with the competing client, whose owner label is `ann`. Returns the ID.
     fn send_rival(&mut self, name: &str, options: Value) -> u64 {
         let id = self.next_id();
-        self.program.send(&lock_command(
-            id,
-            name,
-            with(json!({"rival": true, "owner": "ann", "ttl": LONG_MS}), options),
-        ));
+        let options = with(json!({"rival": true, "owner": "ann", "ttl": LONG_MS}), options);
+        self.driver.send(&lock_command(id, name, options));
         id
     }
 
     /// Acquires a lock with the competing client, and returns the ID.
     async fn rival_holds(&mut self, name: &str, options: Value) -> u64 {
         let id = self.send_rival(name, with(json!({"wait": LONG_MS}), options));
-        self.program.expect_event(id, "held").await;
+        self.driver.expect_event(id, "held").await;
         id
     }
 
     /// Asserts that the competing client cannot get a lock, and returns its `contended` event.
     async fn assert_taken(&mut self, name: &str, options: Value) -> Value {
         let id = self.send_rival(name, options);
-        self.program.expect_event(id, "contended").await
+        self.driver.expect_event(id, "contended").await
     }
 
     /// Asserts that the competing client gets a lock, and releases it.
     async fn assert_free(&mut self, name: &str, options: Value) {
         let id = self.rival_holds(name, options).await;
-        self.program.release(id, "released").await;
+        self.driver.release(id, "released").await;
     }
 
-    /// Asserts that the waiting request `id` gets its lock with a fencing token greater than `above`.
+    /// Asserts that the waiting request `id` gets its lock with a fencing token greater than
+    /// `above`.
     async fn assert_acquires(&mut self, id: u64, above: u64) {
-        let event = self.program.expect_event(id, "held").await;
+        let event = self.driver.expect_event(id, "held").await;
         assert!(event["token"].as_u64().unwrap() > above, "{event} after token {above}");
     }
 
     /// Asserts repeatedly, for the duration `time`, that lease `id` is valid and `waiter` waits.
     async fn assert_held_for(&mut self, id: u64, waiter: u64, time: Duration) {
-        let began = Instant::now();
-        while began.elapsed() < time {
-            assert!(self.program.valid_for(id).await > 0);
-            assert_eq!(self.program.pending_event(waiter), None, "two clients hold the lock");
+        let started = Instant::now();
+        while started.elapsed() < time {
+            assert!(self.driver.valid_for(id).await > 0);
+            assert_eq!(self.driver.pending_event(waiter), None, "two clients hold the lock");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -123,7 +119,8 @@ impl RuleFixture {
         self.call(json!({"do": "leader", "name": name}), "leader").await["owner"].clone()
     }
 
-    /// Waits until the first proxy has exactly `waiters` waiting clients. A double has no such count.
+    /// Waits until the first proxy has exactly `waiters` waiting clients. A double has no such
+    /// count.
     async fn wait_for_waiters(&self, waiters: u32) {
         if let Some(servers) = &self.servers {
             servers.wait_for_waiters(waiters).await;
@@ -147,7 +144,7 @@ impl RuleFixture {
 
     /// Asserts that the program exits cleanly and leaves no lock behind.
     async fn finish(self) {
-        self.program.end().await;
+        self.driver.end().await;
         if let Some(servers) = self.servers {
             servers.cluster.wait_for_no_keys().await;
         }

@@ -16,6 +16,7 @@ fn random_request(random: &mut StdRng, round: u64, id: u64) -> Value {
     let paths = ["", "/x", "/x/1", "/y"].map(|below| format!("//p{round}{below}"));
     let names = [plain.as_slice(), paths.as_slice()].concat();
     let mut options = json!({"ttl": LONG_MS, "rival": random.random_bool(0.5)});
+
     match random.random_range(0..10) {
         // A proxy may choose any free slot, so the semaphore has a name of its own.
         0 => lock_command(id, &format!("s{round}"), with(options, json!({"slots": 2}))),
@@ -41,18 +42,22 @@ fn random_request(random: &mut StdRng, round: u64, id: u64) -> Value {
 pub async fn compare_random_calls(real: Program, double: Program) {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = StdRng::seed_from_u64(seed);
-    let mut stages =
+
+    let mut fixtures =
         [RuleFixture::with_proxies(real).await, RuleFixture::with_double(double).await];
     // A first request can fail while a busy machine reserves the first token block.
-    stages[0].assert_free("first", json!({})).await;
+    fixtures[0].assert_free("first", json!({})).await;
+
     for round in 0..ROUNDS {
-        let (mut held, mut log) = (Vec::<Value>::new(), String::new());
+        let mut held = Vec::<Value>::new();
+        let mut log = String::new();
         for id in (0..CALLS_PER_ROUND).map(|call| 10_000 + round * CALLS_PER_ROUND + call) {
             let request = random_request(&mut random, round, id);
             let index = random.random_range(0..held.len().max(1));
             let command = match (random.random_range(0..10), held.get(index)) {
                 (0..3, Some(_)) => {
-                    json!({"do": "release", "id": held.remove(index)["id"], "failed": random.random_bool(0.5)})
+                    let lease = held.remove(index);
+                    json!({"do": "release", "id": lease["id"], "failed": random.random_bool(0.5)})
                 }
                 (3, Some(lease)) if lease["slots"].is_null() => {
                     json!({"do": "downgrade", "id": lease["id"]})
@@ -62,16 +67,16 @@ pub async fn compare_random_calls(real: Program, double: Program) {
                 }
                 _ => request,
             };
+
             let mut results = Vec::new();
-            for stage in &mut stages {
-                stage.program.send(&command);
-                let event = stage.program.next_event(command["id"].as_u64().unwrap()).await;
+            for fixture in &mut fixtures {
+                fixture.driver.send(&command);
+                let event = fixture.driver.next_event(command["id"].as_u64().unwrap()).await;
                 log += &format!("{command} -> {event}\n");
-                results.push((
-                    event["is"].clone(),
-                    event["is"] == "leader" && event["owner"].is_null(),
-                ));
+                let has_no_leader = event["is"] == "leader" && event["owner"].is_null();
+                results.push((event["is"].clone(), has_no_leader));
             }
+
             assert_eq!(
                 results[0], results[1],
                 "seed {seed}; each call goes to the proxy and then to the double:\n{log}"
@@ -81,7 +86,8 @@ pub async fn compare_random_calls(real: Program, double: Program) {
             }
         }
     }
-    for stage in stages {
-        stage.program.end().await;
+
+    for fixture in fixtures {
+        fixture.driver.end().await;
     }
 }

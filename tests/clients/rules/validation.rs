@@ -3,8 +3,8 @@
 use super::*;
 
 /// Checks that conflicting options are rejected with a message that names them.
-pub async fn invalid_option_combinations_are_rejected(mut stage: RuleFixture) {
-    let wrong: [(&str, Value, [&str; 2]); 8] = [
+pub async fn invalid_option_combinations_are_rejected(mut fixture: RuleFixture) {
+    let cases: [(&str, Value, [&str; 2]); 8] = [
         ("a", json!({"shared": true, "slots": 2}), ["slots", "shared"]),
         ("a", json!({"and": ["b"], "slots": 2}), ["slots", "names"]),
         ("a", json!({"and": ["a"]}), ["names", "twice"]),
@@ -14,16 +14,18 @@ pub async fn invalid_option_combinations_are_rejected(mut stage: RuleFixture) {
         ("a", json!({"and": ["b"], "at_most_every": 1_000}), ["every", "and"]),
         ("//a", json!({"subtree": true, "at_most_every": 1_000}), ["every", "subtree"]),
     ];
-    for (id, (name, kind, words)) in (0..).zip(wrong) {
-        let event = stage.program.send_and_expect(lock_command(id, name, kind), "invalid").await;
+
+    for (id, (name, options, words)) in (0..).zip(cases) {
+        let event =
+            fixture.driver.send_and_expect(lock_command(id, name, options), "invalid").await;
         let detail = event["detail"].as_str().unwrap().to_lowercase();
         assert!(words.iter().all(|word| detail.contains(word)), "{event}");
     }
-    stage.finish().await;
+    fixture.finish().await;
 }
 
 /// Sends one request beyond each limit, and one at the limit.
-pub async fn requests_beyond_the_default_limits_are_rejected(mut stage: RuleFixture) {
+pub async fn requests_beyond_the_default_limits_are_rejected(mut fixture: RuleFixture) {
     let text = |length: usize| "x".repeat(length);
     let more_names = |count: u32| Vec::from_iter((0..count).map(|number| format!("more{number}")));
     let requests = |excess: usize| {
@@ -38,6 +40,7 @@ pub async fn requests_beyond_the_default_limits_are_rejected(mut stage: RuleFixt
             ("names".to_owned(), json!({"and": more_names(63 + excess as u32)})),
         ]
     };
+
     let malformed = [
         ("", json!({})),
         ("a\nb", json!({})),
@@ -53,15 +56,16 @@ pub async fn requests_beyond_the_default_limits_are_rejected(mut stage: RuleFixt
         ("//a", json!({"subtree": true, "and": ["b"]})),
         ("//a", json!({"subtree": true, "slots": 2})),
     ];
-    for (name, options) in
-        requests(1).into_iter().chain(malformed.map(|(name, options)| (name.to_owned(), options)))
-    {
-        let id = stage.send_rival(&name, options.clone());
-        let event = stage.program.next_event(id).await;
+    let malformed = malformed.map(|(name, options)| (name.to_owned(), options));
+
+    for (name, options) in requests(1).into_iter().chain(malformed) {
+        let id = fixture.send_rival(&name, options.clone());
+        let event = fixture.driver.next_event(id).await;
         assert_eq!(event["is"], "invalid", "{name:?} with {options}: {event}");
     }
+
     for (name, options) in requests(0) {
-        stage.assert_free(&name, options).await;
+        fixture.assert_free(&name, options).await;
     }
-    stage.finish().await;
+    fixture.finish().await;
 }

@@ -21,12 +21,11 @@ fn snippet(folder: &str) -> String {
 }
 
 async fn interrupt(command: &mut Command) {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut rival = proxy.client().await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let mut rival = deployment.proxy.client().await;
     let output = tempfile::NamedTempFile::new().unwrap();
 
-    command.env("REDLOCKD_SERVER", proxy.url()).stdout(output.reopen().unwrap());
+    command.env("REDLOCKD_SERVER", deployment.proxy.url()).stdout(output.reopen().unwrap());
     let mut program = Process::spawn(command);
     until("the work", async || fs::read_to_string(output.path()).unwrap().find("working")).await;
     contended(&mut rival, request_for("report")).await;

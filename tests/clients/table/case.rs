@@ -99,6 +99,7 @@ impl Case {
         let faults =
             [Refused, RequestLost, ResponseLost, Hung, NoQuorum, RateLimit, Outage, Revocation];
         let locks = [Plain, MinimumHold, LongHold, Reentered, Leader];
+
         let mut cases = Vec::new();
         for (step, fault) in faults.into_iter().flat_map(|fault| steps.map(|step| (step, fault))) {
             for proxies in [Proxies::One, Proxies::Two, Proxies::Balanced] {

@@ -24,6 +24,7 @@ pub struct Expected {
 /// Returns what the caller and a rival must see. `is_command` selects `redlockd run`.
 pub fn expected(case: Case, is_command: bool) -> Expected {
     let Case { step, fault, lock, .. } = case;
+
     // Rule 7: a cancelled acquire leaves no lock.
     if case.cancels_acquire() {
         return Expected {
@@ -33,12 +34,14 @@ pub fn expected(case: Case, is_command: bool) -> Expected {
             freed: Freed::Soon,
         };
     }
+
     // Rules 2 to 5: a lease survives every other fault. Its first TTL covers a minimum hold.
     let is_signalled = match (step, fault) {
         (Step::Acquire | Step::Work, Fault::Revocation) => true,
         (Step::Work, Fault::Outage) => lock != Lock::MinimumHold,
         _ => false,
     };
+
     // `redlockd run` terminates its command at the loss signal.
     let work = if is_command && is_signalled { Work::Cancelled } else { case.work };
     let history = |is_lost| match work {
@@ -51,17 +54,19 @@ pub fn expected(case: Case, is_command: bool) -> Expected {
         _ if is_lost => "started not_held",
         _ => "started done",
     };
+
     // Rule 6: a release reports a loss, unless it gets no response or may have freed the lock.
     let is_stale = step == Step::StaleRelease;
     // `redlockd run` keeps the exit code of its command, which may have released the lock.
     let mut histories = vec![history(is_signalled || (is_stale && !is_command))];
+    // A load balancer accepts the request even if its proxy refuses the connection.
     let is_answered = matches!(fault, Fault::RateLimit | Fault::Revocation)
-// A load balancer accepts the request even if its proxy refuses the connection.
-|| (fault == Fault::Refused && case.proxies != Proxies::Balanced)
+        || (fault == Fault::Refused && case.proxies != Proxies::Balanced)
         || (fault, case.proxies) == (Fault::Hung, Proxies::One);
     if is_stale && !is_answered {
         histories.push(history(false));
     }
+
     // Rule 10: closing ends `lead`, without an error in JavaScript. In Rust, an earlier loss has
     // already restarted the work.
     if (work, lock) == (Work::Interrupted, Lock::Leader) {
@@ -70,6 +75,7 @@ pub fn expected(case: Case, is_command: bool) -> Expected {
             histories.push("started started done");
         }
     }
+
     // The short lease of an interrupted command can be lost just before the shutdown.
     if is_command
         && work == Work::Interrupted
@@ -77,10 +83,13 @@ pub fn expected(case: Case, is_command: bool) -> Expected {
     {
         histories.push("started not_held");
     }
-    // `redlockd run` renews a minimum hold at once, and can find the loss before its command starts.
+
+    // `redlockd run` renews a minimum hold at once, and can find the loss before its command
+    // starts.
     if is_command && (step, fault, lock) == (Step::Acquire, Fault::Revocation, Lock::MinimumHold) {
         histories.push("not_held");
     }
+
     // Rule 6: only success keeps the period, but a process that has exited cannot end it.
     let is_revoked = is_stale || (fault == Fault::Revocation && step != Step::Wait);
     let is_unreleased =
@@ -93,5 +102,6 @@ pub fn expected(case: Case, is_command: bool) -> Expected {
     } else {
         Freed::AtOnce
     };
+
     Expected { is_signalled, histories, has_period, freed }
 }

@@ -40,6 +40,7 @@ impl<'a> Job<'a> {
             "failed": matches!(case.work, Work::Fails | Work::Interrupted),
             "stops": case.work == Work::Cancelled,
         });
+
         match case.lock {
             Lock::Leader => command["lead"] = true.into(),
             _ => command["wait"] = json!(case.wait().as_millis()),
@@ -50,6 +51,7 @@ impl<'a> Job<'a> {
         if let Some(period) = case.period() {
             command["at_most_every"] = json!(period.as_millis());
         }
+
         driver.send(&command);
         until("a new client", async || driver.pending_event(id)).await;
         Self::Library { driver, id }
@@ -93,6 +95,7 @@ impl<'a> Job<'a> {
             Self::Library { driver, id } => return driver.event_types(*id).split_off(1),
             Self::Command(run) => run,
         };
+
         let result = run.process.exit_status().map(|status| match status.code() {
             Some(0) => "done".to_owned(),
             Some(7) => "failed".to_owned(),
@@ -100,6 +103,7 @@ impl<'a> Job<'a> {
             Some(143) => "cancelled".to_owned(),
             _ => status.to_string(),
         });
+
         // A command whose lease has no time left is killed, and cannot report the signal.
         let signal =
             result.as_ref().filter(|result| *result == "not_held").map(|_| "lost".to_owned());
@@ -130,9 +134,11 @@ fn run_command(case: Case, name: &str) -> Command {
     for (flag, time) in times.into_iter().chain(case.period().map(|time| ("at-most-every", time))) {
         command.arg(format!("--{flag}={}ms", time.as_millis()));
     }
+
     if case.lock == Lock::Reentered {
         command.arg("--").arg(redlockd().get_program()).args(["run", name]);
     }
+
     let code = if case.work == Work::Fails { "7" } else { "0" };
     let handler = if case.work == Work::Interrupted { "trap 'exit 0' TERM" } else { "" };
     command.args(["--", "sh", "-c", &format!("{handler}{SCRIPT}"), code]).stderr(Stdio::null());

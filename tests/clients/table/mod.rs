@@ -58,6 +58,7 @@ fn selected_cases(has_leaders: bool) -> Vec<Case> {
         }
     }
     assert!(!cases.is_empty(), "CASES matches no case; use values such as Work/Outage");
+
     // Spread the outages, which take the most time and retries. In a sample, start them first.
     cases.shuffle(&mut StdRng::seed_from_u64(0));
     if cases.len() <= MAX_CONCURRENT_CASES {
@@ -93,10 +94,12 @@ impl Table {
             let turn = self.turns.lock().await;
             tokio::time::sleep(self.stalls.latency().clamp(START_INTERVAL.0, START_INTERVAL.1))
                 .await;
-            let (id, began) = (ids.next().unwrap(), Instant::now());
+
+            let id = ids.next().unwrap();
+            let started = Instant::now();
             let error =
                 scenario::run(case, id, &self.servers, self.driver.as_ref(), turn).await.err()?;
-            if ids.peek().is_none() || !self.stalls.has_stalled_since(began) {
+            if ids.peek().is_none() || !self.stalls.has_stalled_since(started) {
                 return Some(format!("{case}: {error}"));
             }
             println!("repeating after a stall of the machine: {case}: {error}");
@@ -110,10 +113,12 @@ async fn check(program: Option<Command>) {
     let driver = program.map(|program| ConformanceDriver::start(program, &[]));
     let table =
         Table { servers, driver, stalls: StallDetector::default(), turns: Mutex::default() };
+
     let mut failures = tokio::select! {
         failures = table.run(&cases) => failures,
         never = table.stalls.run(&table.servers) => match never {},
     };
+
     failures.sort();
     println!("{} of {} cases pass", cases.len() - failures.len(), cases.len());
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));

@@ -57,6 +57,7 @@ impl Network {
         if let Some(second) = second.as_ref().filter(|_| case.cancels_acquire()) {
             second.set(Mode::Hung);
         }
+
         match (case.fault, case.step) {
             (Fault::Refused, _) => first.refuse().await,
             // A waiter sends its next request only after a disconnect.
@@ -112,11 +113,13 @@ impl Network {
             }
             return second.heal().await;
         }
+
         match (case.fault, case.step) {
             (Fault::Refused, _) | (Fault::Hung, Step::Acquire) => sleep(LONG_FAULT).await,
             (Fault::Hung | Fault::NoQuorum | Fault::RateLimit, _) => sleep(SETTLE_TIME).await,
             _ => {}
         }
+
         if matches!(case.fault, Fault::RequestLost | Fault::ResponseLost | Fault::NoQuorum) {
             first.cut(Mode::Healthy);
         }

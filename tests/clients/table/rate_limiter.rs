@@ -29,15 +29,18 @@ pub async fn serve(
     on_rejection: impl Fn() + Clone + Send + Sync + 'static,
     ended: impl Future<Output = ()> + Send + 'static,
 ) {
-    let (client, ended) = (TokioIo::new(client), ended.shared());
+    let client = TokioIo::new(client);
+    let ended = ended.shared();
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
         respond(request.map(Body::new), on_rejection.clone(), ended.clone())
     });
+
     if !is_http2 {
         return drop(
             http1::Builder::new().keep_alive(false).serve_connection(client, service).await,
         );
     }
+
     let mut connection =
         pin!(http2::Builder::new(TokioExecutor::new()).serve_connection(client, service));
     tokio::select! {
@@ -60,11 +63,13 @@ async fn respond(
         let response = Response::builder().header("content-type", "application/grpc");
         return response.body(Body::from_stream(replies));
     }
+
     let _ = axum::body::to_bytes(body, usize::MAX).await;
     on_rejection();
     if head.version == http::Version::HTTP_2 {
         return Ok(tonic::Status::resource_exhausted(REASON).into_http());
     }
+
     let error = serde_json::json!({"code": "resource_exhausted", "message": REASON}).to_string();
     Response::builder().status(429).header("content-type", "application/json").body(error.into())
 }
@@ -97,6 +102,7 @@ fn session_reply(request: &SessionRequest, on_rejection: impl Fn()) -> Option<Ve
             })
         }
     };
+
     let reply = SessionResponse { acked_seq: request.seq, since_ack: None, message: Some(message) };
     Some([&[0][..], &(reply.encoded_len() as u32).to_be_bytes(), &reply.encode_to_vec()].concat())
 }

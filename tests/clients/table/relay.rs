@@ -105,13 +105,17 @@ impl Relay {
         if !self.listener.is_empty() {
             return;
         }
+
         let listener = until("the port", async || TcpListener::bind(self.address).await.ok()).await;
-        let (proxy, state, cuts) = (self.proxy, self.state.clone(), self.cuts.clone());
+        let proxy = self.proxy;
+        let state = self.state.clone();
+        let cuts = self.cuts.clone();
         self.listener.spawn(async move {
             let mut connections = JoinSet::new();
             loop {
                 let (client, _) = listener.accept().await.unwrap();
-                let (mut cut, state) = (cuts.subscribe(), state.clone());
+                let mut cut = cuts.subscribe();
+                let state = state.clone();
                 connections.spawn(async move {
                     tokio::select! {
                         biased;
@@ -132,7 +136,9 @@ async fn serve(
     let mut start = [0; 3];
     client.set_nodelay(true)?;
     client.peek(&mut start).await?;
-    let (is_http2, mode) = (HTTP2_PREFACE.starts_with(&start), state.borrow().mode);
+    let is_http2 = HTTP2_PREFACE.starts_with(&start);
+    let mode = state.borrow().mode;
+
     if mode == Mode::RateLimited {
         let mut changes = state.subscribe();
         let ended = async move { drop(changes.wait_for(|state| state.mode != mode).await) };
@@ -140,10 +146,13 @@ async fn serve(
         rate_limiter::serve(client, is_http2, on_rejection, ended).await;
         return Ok(());
     }
+
     let target = if let Mode::Redirected(other) = mode { other } else { proxy };
     let mut server = TcpStream::connect(target).await?;
     server.set_nodelay(true)?;
-    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+
+    let (from_client, to_client) = client.split();
+    let (from_server, to_server) = server.split();
     let _ = tokio::join!(
         forward(from_client, to_server, &state, is_http2, Message::Request),
         forward(from_server, to_client, &state, is_http2, Message::Response),
@@ -159,11 +168,13 @@ async fn forward(
     is_http2: bool,
     direction: Message,
 ) -> std::io::Result<()> {
-    let (mut buffer, mut changes) = (vec![0; 16 * 1024], state.subscribe());
+    let mut buffer = vec![0; 16 * 1024];
+    let mut changes = state.subscribe();
     loop {
         let length = from.read(&mut buffer).await.unwrap_or(0);
         let data = &buffer[..length];
         let has_message = if is_http2 { has_data_frame(data) } else { data.contains(&b'{') };
+
         state.send_modify(|state| match state.mode {
             Mode::HangsAt(kind) if has_message && is_kind(data, direction, kind) => {
                 *state = State { mode: Mode::Hung, is_hit: true };
@@ -173,6 +184,7 @@ async fn forward(
             Mode::Redirected(_) => state.is_hit |= has_message,
             _ => {}
         });
+
         drop(changes.wait_for(|state| state.mode != Mode::Hung).await);
         if data.is_empty() {
             return to.shutdown().await;

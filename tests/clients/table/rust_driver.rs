@@ -24,14 +24,18 @@ struct Job {
 async fn program() {
     // The variable is unset if this runs through a plain `cargo test -- --ignored`.
     let Ok(_) = std::env::var("REDLOCKD_SERVER") else { return };
-    let (mut lines, mut jobs) = (BufReader::new(tokio::io::stdin()).lines(), HashMap::new());
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let mut jobs = HashMap::new();
+
     let read_commands = async {
         while let Some(line) = lines.next_line().await.unwrap() {
             let command: Value = serde_json::from_str(&line).unwrap();
             let new_job = || Job { command: command.clone(), ..Job::default() };
             let job = jobs.entry(command["id"].as_u64()).or_insert_with(new_job);
+
             match command["do"].as_str().unwrap() {
-                // A session that was open before the fault would let the client skip the first proxy.
+                // A session that was open before the fault would let the client skip the first
+                // proxy.
                 "open" => emit(&command, "ready", json!({})),
                 "start" => drop(tokio::task::spawn_local(job.clone().run())),
                 "finish" => job.finish.cancel(),
@@ -41,6 +45,7 @@ async fn program() {
             }
         }
     };
+
     tokio::task::LocalSet::new().run_until(read_commands).await;
 }
 
@@ -53,6 +58,7 @@ impl Job {
             else {
                 return Ok("unavailable");
             };
+
             let client = client.insert(connected);
             tokio::spawn(self.clone().shut_down_on_request(client.clone()));
             match (self.command["lead"] == true, self.command["stops"] == true) {
@@ -61,6 +67,7 @@ impl Job {
                 (false, false) => self.run_with_guard(client).await,
             }
         };
+
         match self.cancel.run_until_cancelled(job).await.unwrap_or(Ok("cancelled")) {
             Ok(result) => emit(&self.command, result, json!({})),
             Err(error) => emit_error(&self.command, &error),
@@ -79,9 +86,12 @@ impl Job {
             true => Some(request(client, &self.command).acquire().await?),
             false => None,
         };
+
         emit(&self.command, "started", json!({}));
-        let (lost, command) = (lease.lost(), self.command.clone());
+        let lost = lease.lost();
+        let command = self.command.clone();
         tokio::spawn(async move { emit(&command, "lost", json!({"detail": lost.await.detail})) });
+
         self.finish.cancelled().await;
         Ok(if self.command["failed"] == true { "failed" } else { "done" })
     }
@@ -117,6 +127,7 @@ impl Job {
             let _ = lease.release_at_once().await;
             return Ok("failed");
         }
+
         let was_valid = lease.is_valid();
         let was_stored = lease.release().await != Ok(Released::NotHeld);
         Ok(if was_valid && was_stored { "done" } else { "not_held" })

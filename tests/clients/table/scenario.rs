@@ -31,7 +31,7 @@ struct Scenario<'a> {
     servers: &'a SharedServers,
     network: Network,
     job: Job<'a>,
-    began: Instant,
+    started: Instant,
 }
 
 /// Runs a case on the lock with the unused number `id`. Without a `driver`, tests `redlockd run`.
@@ -44,12 +44,14 @@ pub async fn run(
     driver: Option<&ConformanceDriver>,
     turn: MutexGuard<'_, ()>,
 ) -> Checked {
-    let (name, began) = (format!("{NAME_PREFIX}{id}"), Instant::now());
+    let name = format!("{NAME_PREFIX}{id}");
+    let started = Instant::now();
     let mut network = Network::start(case, servers).await;
     let urls = network.urls();
     let opened =
         OptionFuture::from(driver.map(|driver| Job::open(driver, id, case, &name, &urls))).await;
     drop(turn);
+
     let mut blocker = None;
     match case.step {
         Step::Acquire => {
@@ -59,9 +61,11 @@ pub async fn run(
         Step::Wait => blocker = Some(servers.take(&name, STEP_TIMEOUT).await?),
         _ => {}
     }
+
     let job = opened.inspect(Job::start).unwrap_or_else(|| Job::spawn(case, &name, &urls));
     let expected = expected(case, driver.is_none());
-    let mut scenario = Scenario { case, expected, name, servers, network, job, began };
+    let mut scenario = Scenario { case, expected, name, servers, network, job, started };
+
     let result = scenario.run(blocker).await;
     result.map_err(|error| format!("{error}; events: {:?}", scenario.job.events()).into())
 }
@@ -74,6 +78,7 @@ impl Scenario<'_> {
         if matches!(self.case.step, Step::Acquire | Step::Wait) {
             self.disturb_acquire().await?;
         }
+
         if !self.case.cancels_acquire() {
             self.wait_for("the work", async |it| !it.job.events().is_empty()).await?;
             if self.case.step == Step::Work {
@@ -85,6 +90,7 @@ impl Scenario<'_> {
                 _ => self.end_work().await?,
             }
         }
+
         self.check_history().await?;
         self.check_rival().await
     }
@@ -109,6 +115,7 @@ impl Scenario<'_> {
             (Step::Acquire, Fault::Refused | Fault::Outage) => sleep(2 * SETTLE_TIME).await,
             _ => {}
         }
+
         if self.case.cancels_acquire() {
             self.job.cancel();
             match self.job {
@@ -117,6 +124,7 @@ impl Scenario<'_> {
                 Job::Command(_) => sleep(SETTLE_TIME).await,
             }
         }
+
         if self.case.fault == Fault::Outage {
             sleep_until(outage_end.into()).await;
         }
@@ -128,10 +136,12 @@ impl Scenario<'_> {
         if self.case.fault == Fault::Revocation {
             return self.servers.revoke(&self.name, false).await;
         }
+
         self.network.start_fault().await;
         // A lease without a further renewal has expired by this time.
         let end = Instant::now() + OUTAGE;
         self.wait_for("the fault", async |it| it.network.is_hit()).await?;
+
         if self.case.fault == Fault::Outage {
             if self.case.period().is_none() {
                 let lock_id = self.servers.take(&self.name, STEP_TIMEOUT).await?;
@@ -140,6 +150,7 @@ impl Scenario<'_> {
             }
             sleep_until(end.into()).await;
         }
+
         self.network.recover().await;
         sleep_until(end.into()).await;
         Ok(())
@@ -151,10 +162,12 @@ impl Scenario<'_> {
         self.network.start_fault().await;
         let outage_end = Instant::now() + OUTAGE;
         sleep(SETTLE_TIME).await;
+
         let is_stale = self.case.step == Step::StaleRelease;
         if is_stale || self.case.fault == Fault::Revocation {
             self.servers.revoke(&self.name, is_stale).await?;
         }
+
         self.end_work().await?;
         if self.case.work == Work::Interrupted {
             // A closed client may send no release, and need not retry one for longer than 10 s.
@@ -166,6 +179,7 @@ impl Scenario<'_> {
                 self.wait_for_result().await?;
             }
         }
+
         if self.case.fault == Fault::Outage {
             sleep_until(outage_end.into()).await;
         }
@@ -191,6 +205,7 @@ impl Scenario<'_> {
             }
             return Ok(());
         };
+
         driver.send(&json!({"do": "shutdown", "id": id}));
         self.wait_for("the loss signal", async |it| it.job.has_event("lost")).await?;
         sleep(NOTICE + SETTLE_TIME).await;
@@ -208,6 +223,7 @@ impl Scenario<'_> {
         if self.expected.is_signalled {
             return self.wait_for("the loss signal", async |it| it.job.has_event("lost")).await;
         }
+
         let rival = self.servers.acquire(&self.name, Duration::ZERO).await?;
         ensure(!self.job.has_event("lost"), "the lease was lost")?;
         ensure(matches!(rival, Outcome::Contended(_)), "a rival has the lock during the work")
@@ -215,7 +231,8 @@ impl Scenario<'_> {
 
     async fn check_history(&mut self) -> Checked {
         self.wait_for_result().await?;
-        let (mut events, correct) = (self.job.events(), &self.expected.histories);
+        let mut events = self.job.events();
+        let correct = &self.expected.histories;
         events.retain(|event| event != "lost");
         ensure(correct.contains(&&*events.join(" ")), &format!("expected {correct:?}"))
     }
@@ -226,6 +243,7 @@ impl Scenario<'_> {
             Freed::AtOnce => SETTLE_TIME,
             Freed::Soon => STEP_TIMEOUT,
         };
+
         if self.case.cancels_acquire() {
             // A request that is still on its way must find the lock free.
             sleep(CLEANUP_TIME).await;
@@ -239,10 +257,11 @@ impl Scenario<'_> {
         let Outcome::Contended(by) = self.servers.acquire(&self.name, Duration::ZERO).await? else {
             return Err("a rival has the lock within the period".into());
         };
-        let (left, period) =
-            (std_duration(by.hold_left.or(by.retry_after)), self.case.period().unwrap());
+
+        let left = std_duration(by.hold_left.or(by.retry_after));
+        let period = self.case.period().unwrap();
         // The proxy reports a lower bound, which is up to a second short for a long hold.
-        let elapsed = self.began.elapsed() + Duration::from_secs(1);
+        let elapsed = self.started.elapsed() + Duration::from_secs(1);
         let correct = period.saturating_sub(elapsed)..period + period / 50;
         ensure(correct.contains(&left), &format!("a rival is blocked for {left:.0?} of {period:?}"))
     }
@@ -258,6 +277,7 @@ impl Scenario<'_> {
             if is_met(self).await {
                 return Ok(());
             }
+
             if has_ended {
                 deadline = deadline.min(Instant::now() + CLEANUP_TIME);
             }

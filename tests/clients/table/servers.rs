@@ -29,13 +29,15 @@ pub struct SharedServers {
 
 impl SharedServers {
     pub async fn start() -> Self {
-        let cluster = Cluster::start(3);
-        let first = Proxy::start_all_voting(&cluster, &[]).await;
-        let start = || Proxy::start_all_voting(&cluster, &[]);
+        let Deployment { cluster, proxy: first } =
+            Deployment::nodes(3).patient().named_nodes().start().await;
+        let builder = cluster.proxy();
         let (second, third, (isolated, gates)) =
-            tokio::join!(start(), start(), proxy_behind_gates(&cluster));
+            tokio::join!(builder.start(), builder.start(), proxy_behind_gates(&cluster));
         gates.iter().for_each(FaultGate::refuse);
-        let (to_first, to_third) = (first.channel().await, third.channel().await);
+
+        let to_first = first.channel().await;
+        let to_third = third.channel().await;
         Self {
             first,
             second,
@@ -74,9 +76,11 @@ impl SharedServers {
 
     /// Revokes the lease on `name`. With `now`, also deletes it.
     pub async fn revoke(&self, name: &str, now: bool) -> Checked {
-        let (name, reason) = (name.to_owned(), "test".to_owned());
+        let name = name.to_owned();
+        let reason = "test".to_owned();
         let request = RevokeRequest { name, reason, now, ..Default::default() };
         let response = OperatorServiceClient::new(self.to_third.clone()).revoke(request).await?;
+
         let is_free = matches!(response.get_ref().outcome, Some(revoke_response::Outcome::Free(_)));
         ensure(!is_free, "the lock was free before its revocation")
     }

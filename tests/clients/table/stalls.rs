@@ -26,6 +26,7 @@ impl StallDetector {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let _ = servers.acquire("probe", Duration::ZERO).await;
             servers.has_waiter("probe").await;
+
             self.latency.set(start.elapsed().saturating_sub(PROBE_INTERVAL));
             if self.is_stalled() {
                 self.last_stall.set(Some(Instant::now()));
