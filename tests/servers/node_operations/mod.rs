@@ -5,6 +5,7 @@
 //! versions. `CONTRACT=all` (`make test-matrix`) adds the remaining versions.
 mod batch_cost;
 mod calls;
+mod clock_step;
 mod leases;
 mod lua;
 mod metadata;

@@ -626,44 +626,6 @@ async fn resync_writes_apply_only_to_a_recovering_node_and_replace_its_leases() 
 }
 
 #[tokio::test]
-async fn locks_are_extended_by_the_size_of_a_clock_step() {
-    on_every_node(async |node| {
-        mark_recovering(node);
-        node.control.put("lock:a", b"one", None);
-        node.one(acquire("lock:b", &value(1), LONG)).await;
-        node.one(acquire("other", &value(1), LONG)).await;
-
-        let mut from = Arc::from("0");
-        loop {
-            let op = Operation::ExtendLocks {
-                key: "lock:".into(),
-                recovery_id: "m".into(),
-                ms: 7_000,
-                from,
-            };
-            let Reply::Scanned { next, .. } = node.one(op).await else { panic!("it is joining") };
-            if &*next == "0" {
-                break;
-            }
-            from = next;
-        }
-
-        assert_other_lease(&node.one(inspect("lock:b")).await, &value(1), Some(LONG_MS + 7_000));
-        assert_other_lease(&node.one(inspect("other")).await, &value(1), Some(LONG_MS));
-        assert_other_value(&node.one(inspect("lock:a")).await, Some(b"one"), None);
-
-        let other = Operation::ExtendLocks {
-            key: "lock:".into(),
-            recovery_id: "n".into(),
-            ms: 7_000,
-            from: "0".into(),
-        };
-        assert_eq!(node.one(other).await, Reply::Absent, "another mark");
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_server_reports_its_replication_id() {
     on_every_node(async |node| {
         let query = Operation::Replication { key: RECORD_KEY.into() };
