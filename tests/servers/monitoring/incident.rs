@@ -186,7 +186,7 @@ async fn stuck_lock_transcripts_match_the_command_output() {
         "--reason",
         "daily settlement",
         "--ttl",
-        "4s",
+        "9s",
     ]);
     worker.args(["--", "sh", "-c", "echo $$ > pid; exec sleep 100000"]).current_dir(folder.path());
     let mut worker = Process::spawn(worker.env("REDLOCKD_SERVER", other.url()));
