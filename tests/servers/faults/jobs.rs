@@ -83,7 +83,7 @@ impl Outage {
     const ALL: [Self; 4] =
         [Self::NodesRefuse, Self::NodesAreSilent, Self::ProxiesRefuse, Self::ProxiesAreSilent];
 
-    async fn last(self, length: Duration, networks: &[Network]) {
+    async fn inject_for(self, length: Duration, networks: &[Network]) {
         for network in networks {
             match self {
                 Self::NodesRefuse => network.to_nodes.iter().for_each(FaultGate::refuse),
@@ -92,6 +92,7 @@ impl Outage {
                 Self::ProxiesAreSilent => network.to_proxy.hold_requests(),
             }
         }
+
         tokio::time::sleep(length).await;
         networks.iter().enumerate().for_each(|(region, network)| network.restore(region));
     }
@@ -103,20 +104,23 @@ async fn refused_requests(proxy: &Proxy) -> f64 {
 
 impl Regions {
     async fn start(access_file: &Path) -> (Self, Vec<Network>) {
-        let (cluster, mut proxies, mut networks) =
-            (Cluster::start(REGIONS), Vec::new(), Vec::new());
+        let cluster = Deployment::nodes(REGIONS).patient().named_nodes().bootstrap().await;
+
+        let mut proxies = Vec::new();
+        let mut networks = Vec::new();
         for region in 0..REGIONS {
             let to_nodes =
                 fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
             let urls = Vec::from_iter(to_nodes.iter().map(FaultGate::url));
             let flags = ["--access-file", access_file.to_str().unwrap()];
-            let proxy = Proxy::start_without_counter_server(&urls, &flags).await;
-            let network =
-                Network { to_nodes, to_proxy: FaultGate::in_front_of(proxy.grpc.port()).await };
+            proxies.push(cluster.proxy().urls(&urls).flags(&flags).start().await);
+
+            let to_proxy = FaultGate::in_front_of(proxies[region].grpc.port()).await;
+            let network = Network { to_nodes, to_proxy };
             network.restore(region);
             networks.push(network);
-            proxies.push(proxy);
         }
+
         let regions = Self { cluster, proxies, refused: 0.0 };
         regions.wait_for_votes().await;
         (regions, networks)
@@ -124,10 +128,7 @@ impl Regions {
 
     async fn wait_for_votes(&self) {
         for proxy in &self.proxies {
-            until("every node to vote", || async {
-                (proxy.nodes().await.voting as usize == REGIONS).then_some(())
-            })
-            .await;
+            proxy.wait_for_voting(REGIONS as u32).await;
         }
     }
 
@@ -140,6 +141,7 @@ impl Regions {
                 self.cluster.nodes[region].kill();
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 self.cluster.nodes[region].restart_empty();
+
                 // Every proxy must see the restart before it can report that the node votes again.
                 until("the node to be resynced", || async {
                     let record = self.cluster.nodes[region].cli(&["GET", "redlockd:member"]);
@@ -152,6 +154,7 @@ impl Regions {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 self.proxies[region].restart().await;
             }
+
             self.wait_for_votes().await;
             restarts += 1;
         }
@@ -173,6 +176,7 @@ async fn wait_for_leftover_keys(options: &str, node_ports: &[u16]) {
             .unwrap();
         String::from_utf8_lossy(&reply.stdout).trim().parse().is_ok_and(|count: u32| count > 0)
     };
+
     until("the keys of the previous period to expire", || async {
         (!node_ports.iter().any(has_key)).then_some(())
     })
@@ -201,7 +205,9 @@ impl Machines<'_> {
 
     /// Starts one job on every machine. Each machine prefers the proxy in its own region.
     async fn fire(&self, options: String) -> Firing {
-        let [log, messages] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let messages = tempfile::NamedTempFile::new().unwrap();
+
         let mut machines = Vec::from_iter((0..REGIONS).map(|region| {
             let servers = [&self.servers[region..], &self.servers[..region]].concat().join(",");
             let mut command = redlockd();
@@ -212,6 +218,7 @@ impl Machines<'_> {
             command.stderr(std::fs::File::options().append(true).open(messages.path()).unwrap());
             Process::spawn(&mut command)
         }));
+
         let statuses = join_all(machines.iter_mut().map(Process::wait_for_exit)).await;
         Firing {
             runs: std::fs::read(log.path()).unwrap().len(),
@@ -221,54 +228,62 @@ impl Machines<'_> {
     }
 }
 
-fn variable(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow fault run"]
 async fn a_job_runs_once_in_every_period() {
-    let (periods, longest_outage) = variable("PERIODS").map_or((10, 1_000), |count| (count, 5_000));
-    let seed = variable("SEED").unwrap_or_else(rand::random);
-    let (mut random, access) = (StdRng::seed_from_u64(seed), AccessFixture::new());
+    let (periods, longest_outage) =
+        env_number("PERIODS").map_or((10, 1_000), |count| (count, 5_000));
+    let seed = env_number("SEED").unwrap_or_else(rand::random);
+    let mut rng = StdRng::seed_from_u64(seed);
+
+    let access = AccessFixture::new();
     access.write(&[("worker", &format!("lock = [\"*\"]\nrate = {RATE}"))]);
     let mut file = std::fs::File::options().append(true).open(access.file()).unwrap();
     writeln!(file, "[anybody]\noperate = true").unwrap();
 
-    let ((mut regions, networks), is_done) =
-        (Regions::start(&access.file()).await, Cell::new(false));
+    let (mut regions, networks) = Regions::start(&access.file()).await;
     let node_ports = Vec::from_iter(regions.cluster.nodes.iter().map(|node| node.port));
     let machines = Machines {
         clock: FakeWallClock::new(),
         servers: networks.iter().map(|network| network.to_proxy.address.to_string()).collect(),
         token_file: &access.token("worker"),
     };
-    let (mut firings, mut outages) = (Vec::new(), 0);
+
+    let is_done = Cell::new(false);
+    let mut firings = Vec::new();
+    let mut outages = 0;
     let jobs = async {
         for number in 0..periods.div_ceil(JOBS.len() as u64) {
             wait_for_leftover_keys(&JOBS.join(" "), &node_ports).await;
             let time = FIRST_FIRING + 86_400 * i64::try_from(number).unwrap();
-            machines.set_clocks(time - 600 * random.random_range(1..=18));
+            machines.set_clocks(time - 600 * rng.random_range(1..=18));
             let early = machines.fire(NIGHTLY_JOB.to_owned()).await;
-            assert_eq!((early.runs, early.has_error), (0, false), "{}", early.messages);
+            assert_eq!(early.runs, 0, "{}", early.messages);
+            assert!(!early.has_error, "{}", early.messages);
 
             // The outage starts as the machines connect, acquire the lock or store the marker.
             let outage = (number % 2 == 0).then(|| {
                 let [delay, length] = [1_500, longest_outage]
-                    .map(|most| Duration::from_millis(random.random_range(0..=most)));
-                let delay = if random.random() { Duration::ZERO } else { delay };
-                (Outage::ALL[random.random_range(0..Outage::ALL.len())], delay, length)
+                    .map(|max_ms| Duration::from_millis(rng.random_range(0..=max_ms)));
+                let delay = if rng.random() { Duration::ZERO } else { delay };
+                (Outage::ALL[rng.random_range(0..Outage::ALL.len())], delay, length)
             });
             let interrupt = async {
                 if let Some((outage, delay, length)) = outage {
                     tokio::time::sleep(delay).await;
-                    outage.last(length, &networks).await;
+                    outage.inject_for(length, &networks).await;
                     outages += 1;
                 }
             };
+
             machines.set_clocks(time);
             let fire = |job: &str| machines.fire(job.replace("PERIOD", &number.to_string()));
             let ((), results) = tokio::join!(interrupt, join_all(JOBS.map(fire)));
+
             for (job, firing) in JOBS.iter().zip(&results) {
                 if firing.runs != 1 || firing.has_error {
                     let Firing { runs, messages, .. } = firing;
@@ -280,11 +295,13 @@ async fn a_job_runs_once_in_every_period() {
         is_done.set(true);
     };
     let ((), restarts) = tokio::join!(jobs, regions.restart_in_turn(&is_done));
+
     let refused = join_all(regions.proxies.iter().map(refused_requests)).await;
     let refused = regions.refused + refused.iter().sum::<f64>();
     let count =
         |matches: fn(&Firing) -> bool| firings.iter().filter(|firing| matches(firing)).count();
-    let (twice, never) = (count(|firing| firing.runs > 1), count(|firing| firing.runs == 0));
+    let twice = count(|firing| firing.runs > 1);
+    let never = count(|firing| firing.runs == 0);
     println!(
         "SEED={seed}: {} periods, {restarts} restarts, {outages} outages, {refused} requests over \
          the rate limit, {} periods with an error on a machine",
@@ -292,6 +309,8 @@ async fn a_job_runs_once_in_every_period() {
         count(|firing| firing.has_error)
     );
     println!("periods with two runs: {twice}\nperiods with no run: {never}");
-    assert_eq!((twice, never), (0, 0));
+
+    assert_eq!(twice, 0);
+    assert_eq!(never, 0);
     assert!(periods < 100 || refused > 0.0, "the machines never reached the rate limit");
 }

@@ -33,18 +33,18 @@ impl Client {
         self.proxies.lock().unwrap()[proxy].clone()
     }
 
-    /// Returns the index and channel of a random proxy other than `but`.
-    pub fn random_channel(&mut self, but: Option<usize>) -> (usize, Channel) {
+    /// Returns the index and channel of a random proxy other than `except`.
+    pub fn random_channel(&mut self, except: Option<usize>) -> (usize, Channel) {
         let index = (0..PROXIES)
-            .filter(|index| Some(*index) != but)
+            .filter(|index| Some(*index) != except)
             .choose(&mut self.rng)
             .expect("another proxy");
         (index, self.channel(index))
     }
 
-    /// Returns the index and lock client of a random proxy other than `but`.
-    pub fn random_proxy(&mut self, but: Option<usize>) -> (usize, LockServiceClient<Channel>) {
-        let (index, channel) = self.random_channel(but);
+    /// Returns the index and lock client of a random proxy other than `except`.
+    pub fn random_proxy(&mut self, except: Option<usize>) -> (usize, LockServiceClient<Channel>) {
+        let (index, channel) = self.random_channel(except);
         (index, LockServiceClient::new(channel))
     }
 
@@ -56,8 +56,9 @@ impl Client {
         message: Request<M>,
         call: impl AsyncFnOnce(Request<M>) -> Result<Response<T>, Status>,
     ) -> Result<(T, Exchange), &'static str> {
-        let (timeout_mode, sent) = (self.random_timeout(), Instant::now());
-        let answer = self
+        let timeout_mode = self.random_timeout();
+        let sent = Instant::now();
+        let response = self
             .call(
                 format!("{what} at proxy {}", proxy + 1),
                 Duration::ZERO,
@@ -66,14 +67,14 @@ impl Client {
                 call,
             )
             .await?;
-        Ok((answer, self.record.exchange(proxy, sent)))
+        Ok((response, self.record.exchange(proxy, sent)))
     }
 
     pub fn random_timeout(&mut self) -> TimeoutMode {
-        let timeout_mode = Duration::from_millis(self.rng.random_range(20..4_000));
+        let limit = Duration::from_millis(self.rng.random_range(20..4_000));
         match self.rng.random_range(0..4) {
-            0 => TimeoutMode::Drops(timeout_mode),
-            1 => TimeoutMode::Deadline(timeout_mode),
+            0 => TimeoutMode::Drops(limit),
+            1 => TimeoutMode::Deadline(limit),
             _ => TimeoutMode::Endless,
         }
     }
@@ -91,12 +92,13 @@ impl Client {
         let sent = Instant::now();
         let (limit, due) = match timeout_mode {
             TimeoutMode::Endless => (wait + HANG_THRESHOLD, wait + HANG_THRESHOLD),
-            TimeoutMode::Drops(timeout_mode) => (timeout_mode, timeout_mode + HANG_THRESHOLD),
+            TimeoutMode::Drops(limit) => (limit, limit + HANG_THRESHOLD),
             TimeoutMode::Deadline(deadline) => {
                 message.set_timeout(deadline);
                 (deadline + HANG_THRESHOLD, deadline + HANG_THRESHOLD)
             }
         };
+
         let outcome = timeout(limit, call(message)).await;
         let hangs = outcome.is_err() && !matches!(timeout_mode, TimeoutMode::Drops(_));
         let answered = (!hangs).then(|| self.record.now());
@@ -106,8 +108,9 @@ impl Client {
             answered,
             due: self.record.at(sent + due),
         });
+
         match outcome {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(outcome_label(&status)),
             Err(_) => Err("given up by the client"),
         }

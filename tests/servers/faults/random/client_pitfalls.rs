@@ -43,34 +43,40 @@ fn count_sets(node: &Redis) -> usize {
 #[tokio::test]
 #[ignore = "slow fault run"]
 async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
-    let cluster = Cluster::start(5);
+    let cluster = Deployment::nodes(5).patient().named_nodes().bootstrap().await;
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let urls: Vec<String> = gates.iter().map(FaultGate::url).collect();
     for node in &cluster.nodes {
-        let all = ["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "100000"];
-        assert_eq!(node.cli(&all), "OK");
+        let log_every_command =
+            ["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "100000"];
+        assert_eq!(node.cli(&log_every_command), "OK");
     }
+
     let flags = ["--nodes-timeout", "30s", "--nodes-probe-interval", "1h"];
-    let proxy = Proxy::start_without_counter_server(&urls, &flags).await;
-    wait_for_voting(&proxy, 5).await;
+    let proxy = cluster.proxy().urls(&urls).flags(&flags).start().await;
     let client = proxy.client().await;
+
     // Load the script on every node, so that each later call has exactly one reply.
     let warm_up = granted(&mut client.clone(), long_lease("warm-up")).await;
     assert_eq!(release_with_retries(&client, &warm_up.lock_id).await, ReleaseOutcome::Released);
-    let (mut round, mut missed) = (0, 0);
+
+    let mut round = 0;
+    let mut missed = 0;
     while round < 5 {
         proxy.idle().await;
         cluster.wait_for_no_keys().await;
         let sets: Vec<usize> = cluster.nodes.iter().map(count_sets).collect();
+
         let affected = [round % 5, (round + 1) % 5, (round + 2) % 5];
         affected.iter().for_each(|node| gates[*node].swallow_next_reply());
         let once = proto::AcquireRequest { wait: None, ..long_lease("orders/42") };
-        let answer = client.clone().acquire(once).await;
-        let grant = match answer.as_ref().ok().and_then(|answer| answer.get_ref().outcome.as_ref())
-        {
-            Some(Outcome::Granted(grant)) => Some(grant.lock_id.clone()),
-            _ => None,
-        };
+        let response = client.clone().acquire(once).await;
+
+        let grant =
+            match response.as_ref().ok().and_then(|response| response.get_ref().outcome.as_ref()) {
+                Some(Outcome::Granted(grant)) => Some(grant.lock_id.clone()),
+                _ => None,
+            };
         if grant.is_some()
             || !affected.iter().all(|node| count_sets(&cluster.nodes[*node]) > sets[*node])
         {
@@ -81,16 +87,18 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
             if let Some(lock_id) = grant {
                 release_with_retries(&client, &lock_id).await;
             }
-            wait_for_voting(&proxy, 5).await;
+            proxy.wait_for_voting(5).await;
             continue;
         }
-        assert_unavailable(&answer.unwrap_err(), &["connection lost: "]);
+
+        assert_unavailable(&response.unwrap_err(), &["connection lost: "]);
         for node in affected {
             assert!(!gates[node].is_swallow_pending());
             assert_eq!(count_sets(&cluster.nodes[node]), sets[node] + 1, "sent once");
         }
+
         cluster.wait_for_no_keys().await;
-        wait_for_voting(&proxy, 5).await;
+        proxy.wait_for_voting(5).await;
         round += 1;
         for node in affected {
             assert_eq!(
@@ -99,6 +107,7 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
                 "and not by the next connection either"
             );
         }
+
         let grant = granted(&mut client.clone(), long_lease("orders/42")).await;
         assert_eq!(release_with_retries(&client, &grant.lock_id).await, ReleaseOutcome::Released);
     }
@@ -109,10 +118,10 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
 #[tokio::test]
 #[ignore = "slow fault run"]
 async fn a_paused_node_is_marked_down_under_load_and_returns_without_stale_keys() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start(&cluster, &["--nodes-timeout", "100ms"]).await;
-    wait_for_voting(&proxy, 5).await;
+    let cluster = Deployment::nodes(5).patient().bootstrap().await;
+    let proxy = cluster.proxy().flags(&["--nodes-timeout", "100ms"]).start().await;
     let load = start_load(&proxy, 8).await;
+
     for round in 0..2 {
         load.wait_for_more_grants(50).await;
         let node = &cluster.nodes[round];
@@ -123,6 +132,7 @@ async fn a_paused_node_is_marked_down_under_load_and_returns_without_stale_keys(
                 .await
         };
         let lost = errors("connection_lost").await;
+
         node.pause();
         // Both the old connection and new ones must fail, although the server's kernel accepts
         // them.
@@ -132,10 +142,12 @@ async fn a_paused_node_is_marked_down_under_load_and_returns_without_stale_keys(
         .await;
         load.wait_for_more_grants(50).await;
         assert_eq!(proxy.node(round).await.state(), proto::NodeState::Down);
+
         node.resume();
-        wait_for_voting(&proxy, 5).await;
+        proxy.wait_for_voting(5).await;
         load.wait_for_more_grants(50).await;
     }
+
     load.end().await;
     // The nodes executed the commands in their socket buffers when they resumed.
     cluster.wait_for_no_keys().await;
@@ -151,28 +163,33 @@ const FLOOD: u32 = 1_000;
 #[tokio::test]
 #[ignore = "slow fault run"]
 async fn the_queue_for_a_paused_node_is_bounded_and_drains() {
-    let cluster = Cluster::start(5);
+    let cluster = Deployment::nodes(5).patient().bootstrap().await;
     // The timeout is long enough that the proxy waits for the node throughout the test.
-    let proxy = Proxy::start(&cluster, &["--nodes-timeout", "60s"]).await;
-    wait_for_voting(&proxy, 5).await;
+    let proxy = cluster.proxy().flags(&["--nodes-timeout", "60s"]).start().await;
     let load = start_load(&proxy, 64).await;
     load.wait_for_more_grants(50).await;
-    let (node, before) = (&cluster.nodes[0], proxy.resident_kib());
+
+    let node = &cluster.nodes[0];
+    let before = proxy.resident_kib();
     node.pause();
     until("a flood to wait for it", || async {
         (proxy.node(0).await.queued >= FLOOD).then_some(())
     })
     .await;
     load.wait_for_more_grants(50).await;
-    let (queued, grown) = (proxy.node(0).await.queued, proxy.resident_kib().saturating_sub(before));
-    println!("{} grants, {queued} operations queued, {grown} KiB more", load.grants());
-    assert!(grown < 32 * 1024, "{grown} KiB more");
+
+    let queued = proxy.node(0).await.queued;
+    let growth_kib = proxy.resident_kib().saturating_sub(before);
+    println!("{} grants, {queued} operations queued, {growth_kib} KiB more", load.grants());
+    assert!(growth_kib < 32 * 1024, "{growth_kib} KiB more");
+
     load.end().await;
     node.resume();
     until("the flood to drain", || async { (proxy.node(0).await.queued == 0).then_some(()) }).await;
     proxy.idle().await;
     cluster.wait_for_no_keys().await;
-    wait_for_voting(&proxy, 5).await;
+    proxy.wait_for_voting(5).await;
+
     // The node votes again, so it also stores new locks.
     let client = proxy.client().await;
     let grant = granted(&mut client.clone(), long_lease("afterwards")).await;

@@ -70,7 +70,7 @@ impl Client {
             let request = self.random_request();
             match self.acquire(request).await {
                 Some(lease) => self.hold(lease).await,
-                None => self.rest(5..100).await,
+                None => self.sleep_random(5..100).await,
             }
             if self.rng.random_bool(0.2) {
                 self.use_stale_lock_id().await;
@@ -78,7 +78,7 @@ impl Client {
         }
     }
 
-    pub async fn rest(&mut self, ms: std::ops::Range<u64>) {
+    pub async fn sleep_random(&mut self, ms: std::ops::Range<u64>) {
         let pause = self.rng.random_range(ms);
         sleep(Duration::from_millis(pause)).await;
     }
@@ -91,6 +91,7 @@ impl Client {
         } else {
             TokenRequirement::BestEffort
         };
+
         let request = proto::AcquireRequest {
             ttl: millis(random_ttl(rng)),
             wait: millis(if rng.random_bool(0.3) { 0 } else { rng.random_range(100..3_000) }),
@@ -101,6 +102,7 @@ impl Client {
             request_id: id.unwrap_or_default().into(),
             ..random_lock(rng)
         };
+
         match self.private {
             Some(number) => make_private(request, number),
             None => request,
@@ -109,28 +111,32 @@ impl Client {
 
     /// Acquires a lock, retrying at another proxy after each error.
     async fn acquire(&mut self, mut request: proto::AcquireRequest) -> Option<Lease> {
-        let (mut asked, in_session) = (None, self.rng.random_bool(0.25));
+        let mut previous_proxy = None;
+        let in_session = self.rng.random_bool(0.25);
         loop {
-            let (proxy, mut client) = self.random_proxy(asked);
-            asked = Some(proxy);
-            let (kind, sent) = (kind_of(&request), Instant::now());
-            let answer = if in_session {
+            let (proxy, mut client) = self.random_proxy(previous_proxy);
+            previous_proxy = Some(proxy);
+
+            let kind = kind_of(&request);
+            let sent = Instant::now();
+            let response = if in_session {
                 acquire_in_session((proxy, client), &request).await
             } else {
                 let what = format!("acquire {} ({kind}) at proxy {}", request.name, proxy + 1);
-                let (timeout_mode, message) =
-                    (self.random_timeout(), Request::new(request.clone()));
+                let timeout_mode = self.random_timeout();
+                let message = Request::new(request.clone());
                 let wait = std_duration(request.wait);
-                let answer = self
+                let response = self
                     .call(what, wait, timeout_mode, message, async |message| {
                         client.acquire(message).await
                     })
                     .await;
-                answer.map(|answer| (answer.outcome.expect("an outcome"), None))
+                response.map(|response| (response.outcome.expect("an outcome"), None))
             };
+
             // Only requests for the common names can reveal a conflict between lock types.
             let weight = usize::from(self.private.is_none());
-            match answer {
+            match response {
                 Ok((Outcome::Granted(granted), session)) => {
                     self.record.kind(kind, |tally| tally.grants += weight);
                     return Some(Lease::new(&self.record, request, granted, sent, session));
@@ -142,6 +148,7 @@ impl Client {
                 }
                 Err(loss) => self.record.loss(loss),
             }
+
             // Without a request ID, a retry could be blocked by its own first attempt.
             if request.request_id.is_empty() || request.attempt >= ATTEMPTS {
                 return None;
@@ -157,10 +164,12 @@ impl Client {
         let is_long = self.private.is_some() && self.rng.random_bool(0.05);
         let steps = self.rng.random_range(if is_long { 30..200 } else { 1..6 });
         let revoke_at = self.rng.random_bool(0.15).then(|| self.rng.random_range(0..steps));
+
         for step in 0..steps {
             self.write(&lease);
             let pause = Duration::from_millis(self.rng.random_range(2..60));
             tokio::join!(sleep(pause), self.read_session(&mut lease, pause, |_| false));
+
             if Instant::now() >= lease.valid_until {
                 self.record.count("leases that ended during the work");
                 break;
@@ -168,6 +177,7 @@ impl Client {
             if lease.given_up || self.stopping.load(Ordering::Relaxed) {
                 break;
             }
+
             let revocation = if revoke_at == Some(step) {
                 self.prepare_revocation(&mut lease).await
             } else {
@@ -180,9 +190,10 @@ impl Client {
                 self.use_lease(&mut lease).await;
             }
         }
+
         match self.rng.random_range(0..100) {
             0..4 => self.record.count("crashes of clients"),
-            4..14 => self.pause_past_the_end(lease).await,
+            4..14 => self.pause_until_expired(lease).await,
             14..19
                 if !lease.request.request_id.is_empty()
                     && !lease.needs_session
@@ -234,7 +245,9 @@ impl Client {
         if lease.needs_session {
             return self.renew_in_session(lease, downgrade).await;
         }
-        let (ttl, sent) = (random_ttl(&mut self.rng), Instant::now());
+
+        let ttl = random_ttl(&mut self.rng);
+        let sent = Instant::now();
         let Ok((outcome, exchange)) =
             self.try_renew(lease.id, &lease.lock_id, ttl, downgrade).await
         else {
@@ -245,6 +258,7 @@ impl Client {
             });
             return false;
         };
+
         self.record.observe(
             lease.first_id,
             Operation::Renew,
@@ -284,21 +298,24 @@ impl Client {
             downgrade,
         });
         let (proxy, mut client) = self.random_proxy(None);
-        let (answer, exchange) = self
+        let (response, exchange) = self
             .exchange(format!("renew lease {id}"), proxy, message, async |message| {
                 client.renew(message).await
             })
             .await?;
-        Ok((answer.outcome.expect("an outcome"), exchange))
+        Ok((response.outcome.expect("an outcome"), exchange))
     }
 
-    async fn pause_past_the_end(&mut self, lease: Lease) {
+    async fn pause_until_expired(&mut self, lease: Lease) {
         let from = self.record.now();
         let end = lease.valid_until + Duration::from_millis(self.rng.random_range(50..1_200));
         tokio::time::sleep_until(end.into()).await;
-        let (what, to) = (format!("{} Paused", self.name), "clients".to_owned());
+
+        let what = format!("{} Paused", self.name);
+        let to = "clients".to_owned();
         self.record.fault(Fault { what, to, from, until: self.record.now() });
         self.record.count("pauses of clients past the end of their lease");
+
         self.write(&lease);
         if self.rng.random_bool(0.5) {
             self.release(lease).await;
@@ -310,6 +327,7 @@ impl Client {
     async fn retry_granted_request(&mut self, mut lease: Lease) {
         lease.end_exclusion("asked for again");
         self.record.count("granted requests that were asked again");
+
         let request =
             proto::AcquireRequest { attempt: lease.request.attempt + 1, ..lease.request.clone() };
         if let Some(newer) = self.acquire(request).await {
@@ -327,13 +345,15 @@ impl Client {
         let is_undisturbed = lease.claim().is_some();
         lease.end_requested = true;
         lease.end_exclusion("released");
+
         for attempt in 1..=ATTEMPTS {
-            let answer = if attempt == 1 && lease.session.is_some() && self.rng.random_bool(0.7) {
+            let response = if attempt == 1 && lease.session.is_some() && self.rng.random_bool(0.7) {
                 self.release_in_session(&mut lease, keep_for).await
             } else {
                 self.try_release(lease.id, &lease.lock_id, keep_for).await.ok()
             };
-            match answer {
+
+            match response {
                 Some((ReleaseOutcome::Released, exchange)) => {
                     // Releasing a lease again during its minimum hold may succeed.
                     if keep_for.is_zero() {
@@ -367,6 +387,7 @@ impl Client {
         if !is_allowed || !self.rng.random_bool(0.25) {
             return Duration::ZERO;
         }
+
         let keep_for = Duration::from_millis(self.rng.random_range(20..400));
         // A revoked lease gets no minimum hold.
         if !lease.end_requested {
@@ -392,12 +413,12 @@ impl Client {
             keep_for: keep_for.try_into().ok(),
         });
         let (proxy, mut client) = self.random_proxy(None);
-        let (answer, exchange) = self
+        let (response, exchange) = self
             .exchange(format!("release lease {id}"), proxy, message, async |message| {
                 client.release(message).await
             })
             .await?;
-        Ok((answer.outcome(), exchange))
+        Ok((response.outcome(), exchange))
     }
 
     /// Releases or renews with the lock ID of a lease that has ended, and records the result.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use tempfile::NamedTempFile;
 use tonic::transport::Channel;
 
 use super::clients::LONGEST_TTL_MS;
@@ -13,7 +14,7 @@ use crate::cluster::groups::group_file;
 use crate::support::clock::FakeWallClock;
 use crate::support::fault_gate::{self, FaultGate, GateFaults};
 use crate::support::foreign_keys::{self, ForeignKeys};
-use crate::support::{DURABLE, Proxy, Redis, until};
+use crate::support::{DURABLE, Proxy, ProxyBuilder, Redis, node_names};
 
 /// The proxy flags. Timeouts are short, so that a proxy detects a fault while it lasts.
 const FLAGS: [&str; 10] = [
@@ -35,7 +36,8 @@ const METADATA_TTL_MS: i64 = 120_000 + LONGEST_TTL_MS as i64;
 /// The gRPC channel to each proxy. An entry is replaced when its proxy restarts on a new address.
 pub type ProxyChannels = Arc<Mutex<Vec<Channel>>>;
 
-pub struct Deployment {
+/// The servers and proxies of a fault run, with the clocks and gates that inject its faults.
+pub struct FaultDeployment {
     /// The nodes of all groups, followed by the counter server.
     servers: Vec<Redis>,
     /// The keys that another program has stored on each server.
@@ -47,40 +49,37 @@ pub struct Deployment {
     pub channels: ProxyChannels,
 }
 
-impl Deployment {
+impl FaultDeployment {
     pub async fn start() -> Self {
         let clocks: Vec<FakeWallClock> = (0..NODES).map(|_| FakeWallClock::new()).collect();
         let nodes =
             clocks.iter().map(|clock| Redis::start_with_env(&DURABLE, &[], clock.environment()));
         let servers: Vec<Redis> = nodes.chain([Redis::start(&DURABLE)]).collect();
         let foreign_keys = servers.iter().map(ForeignKeys::write).collect();
-        let (mut gates, mut proxies) = (Vec::new(), Vec::new());
+
+        let mut gates = Vec::new();
         for _ in 0..PROXIES {
-            let before =
-                fault_gate::in_front_of_all(servers.iter().map(|server| server.port)).await;
-            proxies.push(start_proxy(&before).await);
-            gates.push(before);
+            gates.push(fault_gate::in_front_of_all(servers.iter().map(|server| server.port)).await);
         }
+
+        let (builder, _config_file) = proxy_builder(&gates[0]);
+        builder.patient().bootstrap().await;
+
+        let mut proxies = Vec::new();
+        for proxy_gates in &gates {
+            let proxy = spawn_proxy(proxy_gates).await;
+            proxy.wait_for_all_nodes().await;
+            proxies.push(proxy);
+        }
+
         let channels = Arc::new(Mutex::new(proxies.iter().map(channel).collect()));
-        let world = Self { servers, foreign_keys, clocks, gates, proxies, channels };
-        for proxy in &world.proxies {
-            until("every node to vote", || async {
-                proxy
-                    .nodes()
-                    .await
-                    .groups
-                    .iter()
-                    .all(|group| group.voting == group.nodes)
-                    .then_some(())
-            })
-            .await;
-        }
-        world.settled().await;
-        world
+        let deployment = Self { servers, foreign_keys, clocks, gates, proxies, channels };
+        deployment.wait_until_idle().await;
+        deployment
     }
 
     /// Waits until every proxy is ready and idle.
-    pub async fn settled(&self) {
+    pub async fn wait_until_idle(&self) {
         for proxy in &self.proxies {
             proxy.ready().await;
             proxy.idle().await;
@@ -105,12 +104,13 @@ impl Deployment {
 
     pub fn begin(&mut self, fault: &PlannedFault) {
         for target in &fault.targets {
-            match (fault.kind.what, *target) {
+            match (fault.kind.action, *target) {
                 (FaultAction::Killed, Target::Proxy(index)) => self.proxies[index].process.kill(),
                 (FaultAction::Paused | FaultAction::StoppedLong, Target::Proxy(index)) => {
                     self.signal(index, Signal::SIGSTOP)
                 }
                 (_, Target::Proxy(_)) => unreachable!("{fault:?}"),
+
                 (FaultAction::Killed, server) => self.server(server).kill(),
                 (FaultAction::Emptied, server) => {
                     let lost = std::mem::take(&mut self.foreign_keys[server_index(server)]);
@@ -120,12 +120,14 @@ impl Deployment {
                 (FaultAction::Paused | FaultAction::StoppedLong, server) => {
                     self.server(server).pause()
                 }
+
                 (FaultAction::ClockForward, Target::Node(index)) => {
-                    self.clocks[index].set_offset(micros(fault.leap))
+                    self.clocks[index].set_offset(micros(fault.clock_step))
                 }
                 (FaultAction::ClockBack, Target::Node(index)) => {
-                    self.clocks[index].set_offset(-micros(fault.leap))
+                    self.clocks[index].set_offset(-micros(fault.clock_step))
                 }
+
                 (_, server) => {
                     self.gates_of(server, fault).for_each(|gate| inject_network_fault(gate, fault))
                 }
@@ -135,12 +137,13 @@ impl Deployment {
 
     pub async fn end(&mut self, fault: &PlannedFault) {
         for target in &fault.targets {
-            match (fault.kind.what, *target) {
+            match (fault.kind.action, *target) {
                 (FaultAction::Killed, Target::Proxy(index)) => {
-                    self.proxies[index] = start_proxy(&self.gates[index]).await;
+                    self.proxies[index] = spawn_proxy(&self.gates[index]).await;
                     self.channels.lock().unwrap()[index] = channel(&self.proxies[index]);
                 }
                 (_, Target::Proxy(index)) => self.signal(index, Signal::SIGCONT),
+
                 (FaultAction::Killed, server) => self.server(server).restart(),
                 (FaultAction::Emptied, server) => self.server(server).restart_empty(),
                 (FaultAction::Paused | FaultAction::StoppedLong, server) => {
@@ -149,6 +152,7 @@ impl Deployment {
                 (FaultAction::ClockForward | FaultAction::ClockBack, Target::Node(index)) => {
                     self.clocks[index].set_offset(0)
                 }
+
                 (FaultAction::Discarded, server) => self.gates_of(server, fault).for_each(|gate| {
                     gate.reset();
                     gate.open();
@@ -168,13 +172,13 @@ impl Deployment {
 
     fn gates_of(&self, target: Target, fault: &PlannedFault) -> impl Iterator<Item = &FaultGate> {
         let server = server_index(target);
-        let struck = fault.between;
-        let of_proxies = self
+        let only_proxy = fault.only_proxy;
+        let affected = self
             .gates
             .iter()
             .enumerate()
-            .filter(move |(proxy, _)| struck.is_none_or(|struck| struck == *proxy));
-        of_proxies.map(move |(_, gates)| &gates[server])
+            .filter(move |(proxy, _)| only_proxy.is_none_or(|only| only == *proxy));
+        affected.map(move |(_, gates)| &gates[server])
     }
 }
 
@@ -192,7 +196,8 @@ fn leftovers(node: &Redis) -> Vec<String> {
         return all";
     let all = node.cli(&["EVAL", ALL, "0"]);
     let keys = all.lines().filter_map(|line| line.split_once(' '));
-    let is_left = |(left_ms, key): &(&str, &str)| {
+
+    let is_leftover = |(left_ms, key): &(&str, &str)| {
         let left: i64 = left_ms.parse().unwrap();
         match key.strip_prefix("redlockd:") {
             Some(own)
@@ -207,11 +212,11 @@ fn leftovers(node: &Redis) -> Vec<String> {
             _ => !key.contains(foreign_keys::MARK),
         }
     };
-    keys.filter(is_left).map(|(_, key)| key.to_owned()).collect()
+    keys.filter(is_leftover).map(|(_, key)| key.to_owned()).collect()
 }
 
 fn inject_network_fault(gate: &FaultGate, fault: &PlannedFault) {
-    match fault.kind.what {
+    match fault.kind.action {
         FaultAction::RequestsHeld => gate.hold_requests(),
         FaultAction::RepliesHeld => gate.hold_replies(),
         FaultAction::BlackHoled | FaultAction::Discarded => {
@@ -225,26 +230,35 @@ fn inject_network_fault(gate: &FaultGate, fault: &PlannedFault) {
     }
 }
 
-async fn start_proxy(gates: &[FaultGate]) -> Proxy {
+/// Returns the builder of a proxy that connects through `gates`, and the file that it must read.
+fn proxy_builder(gates: &[FaultGate]) -> (ProxyBuilder, NamedTempFile) {
     let urls: Vec<String> = gates.iter().map(FaultGate::url).collect();
     let [default, eu] = GROUPS.clone().map(|group| &urls[group]);
+
     // Each proxy reaches the nodes at other addresses, so the nodes need names.
     let names: Vec<String> = (1..=eu.len()).map(|number| format!("eu{number}")).collect();
     let file =
         group_file("", eu, &format!("nodes.names = {names:?}\nfencing.url = {:?}", urls[NODES]));
-    Proxy::start_without_counter_server(
-        default,
-        &[&FLAGS[..], &["--config", file.path().to_str().unwrap()]].concat(),
-    )
-    .await
+    let builder = Proxy::builder()
+        .urls(default)
+        .flags(&["--nodes-names", &node_names(default.len())])
+        .flags(&FLAGS)
+        .config_file(file.path());
+    (builder, file)
+}
+
+/// Starts a proxy without waiting for its nodes, which can have active faults.
+async fn spawn_proxy(gates: &[FaultGate]) -> Proxy {
+    let (builder, _config_file) = proxy_builder(gates);
+    builder.spawn().await
 }
 
 fn channel(proxy: &Proxy) -> Channel {
     Channel::from_shared(proxy.url()).unwrap().connect_lazy()
 }
 
-fn micros(leap: Duration) -> i64 {
-    leap.as_micros() as i64
+fn micros(clock_step: Duration) -> i64 {
+    clock_step.as_micros() as i64
 }
 
 /// A running server observes a step of its fake clock, and the step changes when its keys expire.
@@ -253,15 +267,19 @@ fn micros(leap: Duration) -> i64 {
 async fn a_clock_can_be_set_while_its_server_runs() {
     let clock = FakeWallClock::new();
     let node = Redis::start_with_env(&[], &[], clock.environment());
-    let second = |node: &Redis| node.cli(&["TIME"]).lines().next().unwrap().parse::<i64>().unwrap();
-    let before = second(&node);
+    let unix_time =
+        |node: &Redis| node.cli(&["TIME"]).lines().next().unwrap().parse::<i64>().unwrap();
+    let before = unix_time(&node);
     node.cli(&["SET", "lock:a", "x", "PX", "3600000"]);
+
     clock.set_offset(3_000_000_000);
-    assert!((before + 3_000..before + 3_300).contains(&second(&node)));
+    assert!((before + 3_000..before + 3_300).contains(&unix_time(&node)));
     assert!((1..=600_000).contains(&node.pttl("a").unwrap()));
+
     clock.set_offset(-3_000_000_000);
-    assert!(second(&node) < before - 2_000);
+    assert!(unix_time(&node) < before - 2_000);
     assert!(node.pttl("a").unwrap() > 6_000_000);
+
     clock.set_offset(7_200_000_000);
     assert_eq!(node.pttl("a"), None);
 }

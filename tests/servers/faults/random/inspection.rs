@@ -49,13 +49,14 @@ impl Client {
     pub async fn check(&mut self, id: LeaseId, lock_id: &str, claim: Option<Claim>) {
         let message = Request::new(proto::CheckRequest { lock_id: lock_id.to_owned() });
         let (proxy, mut client) = self.random_proxy(None);
-        let answer = self
+        let response = self
             .exchange(format!("check lease {id}"), proxy, message, async |message| {
                 client.check(message).await
             })
             .await;
-        if let Ok((answer, exchange)) = answer {
-            let held = matches!(answer.outcome.expect("an outcome"), Checked::Held(_));
+
+        if let Ok((response, exchange)) = response {
+            let held = matches!(response.outcome.expect("an outcome"), Checked::Held(_));
             self.record.observe(id, Operation::Check, exchange, held, claim);
         }
     }
@@ -66,13 +67,14 @@ impl Client {
         let name = lease.names().choose(&mut self.rng).expect("a name").clone();
         let message = Request::new(proto::GetRequest { name: name.clone(), ..Default::default() });
         let (proxy, mut client) = self.random_proxy(None);
-        let (answer, exchange) = self
+        let (response, exchange) = self
             .exchange(format!("get {name}"), proxy, message, async |message| {
                 client.get(message).await
             })
             .await
             .ok()?;
-        let state = answer.state.expect("a state");
+
+        let state = response.state.expect("a state");
         self.record.observe(
             lease.first_id,
             Operation::Get,
@@ -80,8 +82,9 @@ impl Client {
             matches!(state, State::Held(_)),
             lease.claim(),
         );
+
         let State::Held(holder) = state else { return None };
-        Some((name, if answer.holders.is_empty() { vec![holder] } else { answer.holders }))
+        Some((name, if response.holders.is_empty() { vec![holder] } else { response.holders }))
     }
 
     /// Sends `List` for one of the lease's names and records the response.
@@ -90,12 +93,13 @@ impl Client {
         let message =
             Request::new(proto::ListRequest { prefix: name.clone(), ..Default::default() });
         let (proxy, mut client) = self.random_proxy(None);
-        let answer = self
+        let response = self
             .exchange(format!("list {name}"), proxy, message, async |message| {
                 client.list(message).await
             })
             .await;
-        if let Ok((page, exchange)) = answer {
+
+        if let Ok((page, exchange)) = response {
             let listed = page.locks.iter().any(|lock| lock.name == *name);
             if listed || page.next_page_token.is_empty() {
                 self.record.observe(
@@ -116,11 +120,13 @@ impl Client {
         if is_shared(&lease.request) && lease.request.attempt > 1 {
             return None;
         }
+
         let (name, mut holders) = self.get(lease).await?;
         holders.retain(|holder| holder.owner == lease.request.owner);
         let ([holder], true) = (&holders[..], Instant::now() < lease.valid_until) else {
             return None;
         };
+
         let now = self.rng.random_bool(0.5);
         lease.end_requested = true;
         if now {
@@ -136,7 +142,7 @@ impl Client {
 
     /// Sends a revocation after a short random delay, so that it races with the holder's next call.
     pub async fn revoke(&mut self, id: LeaseId, request: proto::RevokeRequest) {
-        self.rest(0..4).await;
+        self.sleep_random(0..4).await;
         let (proxy, channel) = self.random_channel(None);
         let revoke = async |message| match OperatorServiceClient::new(channel).revoke(message).await
         {
@@ -146,9 +152,10 @@ impl Client {
             }
             other => other,
         };
-        let answer =
+
+        let response =
             self.exchange(format!("revoke lease {id}"), proxy, Request::new(request), revoke).await;
-        match answer.map(|(answer, exchange)| (answer.outcome, exchange)) {
+        match response.map(|(response, exchange)| (response.outcome, exchange)) {
             Ok((Some(revoke_response::Outcome::Ending(_)), exchange)) => {
                 self.on_end(id, EndKind::Revoke, exchange).await
             }
@@ -170,7 +177,8 @@ impl Client {
     /// Probes ended leases until the run stops, mostly the recent ones.
     pub async fn run_probes(mut self) {
         while !self.stopping.load(Ordering::Relaxed) {
-            self.rest(10..50).await;
+            self.sleep_random(10..50).await;
+
             let periods = [(WRITE_PROBE_PERIOD, 7), (CHECK_PROBE_PERIOD, 2), (Duration::MAX, 1)];
             let (period, _) =
                 periods.choose_weighted(&mut self.rng, |(_, weight)| *weight).expect("a period");
@@ -182,6 +190,7 @@ impl Client {
                     .choose(&mut self.rng)
                     .map(|end| end.lease)
             };
+
             if let Some(id) = recent {
                 let probes = [(Probe::Renew, 5), (Probe::Adopt, 1), (Probe::Check, 4)];
                 let (probe, _) =
@@ -203,6 +212,7 @@ impl Client {
             lock_ids.choose(&mut self.rng)
         };
         let lock_id = lock_id.expect("a lock ID");
+
         let may_write = self.record.now() < ended + WRITE_PROBE_PERIOD;
         let call = async {
             match probe {

@@ -56,7 +56,9 @@ impl Lease {
             Some(Fencing::FencingToken(token)) => Some(token),
             _ => None,
         };
-        let (name, reads) = (slot_name(&request.name, granted.slot), is_shared(&request));
+        let name = slot_name(&request.name, granted.slot);
+        let reads = is_shared(&request);
+
         let held = HeldInterval { from: record.now(), until: record.at(valid_until) };
         let id = record.lease(history::Lease {
             shared: reads,
@@ -67,6 +69,7 @@ impl Lease {
             granted_by: held.from,
             held: Some(held),
         });
+
         record.extra_keys(id, extra_keys(&request));
         if request.subtree {
             record.tree(SubtreeGrant { lease: id, top: request.name.clone() });
@@ -78,6 +81,7 @@ impl Lease {
                 slots: request.slots,
             });
         }
+
         let info = LeaseInfo {
             name: name.clone(),
             kind: kind_of(&request),
@@ -86,6 +90,7 @@ impl Lease {
             lock_ids: vec![granted.lock_id.clone()],
         };
         record.state().leases.leases.insert(id, info);
+
         Self {
             record: record.clone(),
             id,
@@ -131,9 +136,11 @@ impl Lease {
     /// Treats the lease as shared from now on. Whether or not a downgrade reaches the nodes, the
     /// lease still excludes writers.
     pub fn start_downgrade(&mut self) {
-        let (now, until) = (Instant::now(), self.excludes_until());
+        let now = Instant::now();
+        let until = self.excludes_until();
         self.record.until(self.id, until.min(now), "downgrade requested");
-        (self.id, self.reads) = (self.record.downgrade(self.id, now, until), true);
+        self.id = self.record.downgrade(self.id, now, until);
+        self.reads = true;
     }
 
     fn excludes_until(&self) -> Instant {

@@ -49,12 +49,9 @@ impl Client {
             group: to.to_owned(),
             ..Default::default()
         };
-        match timeout(
-            CALL_TIMEOUT,
-            OperatorServiceClient::new(self.channel(proxy)).move_names(request),
-        )
-        .await
-        {
+        let mut operator = OperatorServiceClient::new(self.channel(proxy));
+
+        match timeout(CALL_TIMEOUT, operator.move_names(request)).await {
             Ok(Ok(response)) => {
                 response.into_inner().route.is_some_and(|route| route.moves_to == to)
             }
@@ -88,6 +85,7 @@ impl Client {
             .rng
             .random_bool(0.2)
             .then(|| started + Duration::from_millis(self.rng.random_range(0..5_500)));
+
         let completed = loop {
             sleep(POLL_INTERVAL).await;
             if abort_at.take_if(|at| *at <= self.record.now()).is_some() {
@@ -101,6 +99,7 @@ impl Client {
                 _ => {}
             }
         };
+
         self.record.note(format_args!("migration to {to} completed: {completed:?}"));
         self.record.state().leases.migrations.push(Migration {
             to,
@@ -135,13 +134,15 @@ impl Client {
     /// Migrates the prefix out of the group `from`. Repeats the request, because it is refused soon
     /// after another migration, and because a migration can abort on a busy machine.
     pub async fn complete_migration(&self, from: &str) {
-        let (to, due) = (other_group(from), self.record.now() + MIGRATION_TIMEOUT);
+        let to = other_group(from);
+        let due = self.record.now() + MIGRATION_TIMEOUT;
         let mut arrived = false;
         while !arrived && self.record.now() < due {
             self.move_prefix(0, to).await;
             sleep(POLL_INTERVAL).await;
             arrived = self.settled_group().await.is_some_and(|group| group == to);
         }
+
         if !arrived {
             let mut operator = OperatorServiceClient::new(self.channel(0));
             println!("{:?}", timeout(CALL_TIMEOUT, operator.list_nodes(ListNodesRequest {})).await);

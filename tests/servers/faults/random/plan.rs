@@ -96,8 +96,8 @@ pub enum FaultScope {
 /// A type of fault, with its frequency and duration.
 #[derive(Debug, PartialEq, Eq)]
 pub struct FaultKind {
-    pub what: FaultAction,
-    pub whom: FaultScope,
+    pub action: FaultAction,
+    pub scope: FaultScope,
     /// The class of guarantees that must hold despite this fault. `Hold` means all of them.
     pub class: Assumptions,
     /// The number of copies of this fault in each shuffled round of the schedule.
@@ -107,13 +107,13 @@ pub struct FaultKind {
 }
 
 const fn kind(
-    what: FaultAction,
-    whom: FaultScope,
+    action: FaultAction,
+    scope: FaultScope,
     class: Assumptions,
     weight: usize,
     ms: (u64, u64),
 ) -> FaultKind {
-    FaultKind { what, whom, class, weight, ms }
+    FaultKind { action, scope, class, weight, ms }
 }
 
 /// All fault types. Under those of class `Guarded`, leases may be lost early but must not overlap.
@@ -160,8 +160,8 @@ pub const KINDS: &[FaultKind] = {
 /// only some nodes.
 const PARTITIONS: &[FaultKind] = {
     use FaultAction::*;
-    const fn partition(what: FaultAction) -> FaultKind {
-        kind(what, FaultScope::Partition, Assumptions::Hold, 1, (40, 400))
+    const fn partition(action: FaultAction) -> FaultKind {
+        kind(action, FaultScope::Partition, Assumptions::Hold, 1, (40, 400))
     }
     &[partition(Discarded), partition(Refused), partition(RequestsHeld), partition(RepliesHeld)]
 };
@@ -169,7 +169,7 @@ const PARTITIONS: &[FaultKind] = {
 impl FaultKind {
     /// Returns a human-readable name for the fault type.
     pub fn label(&self) -> String {
-        format!("{:?} {:?}", self.whom, self.what)
+        format!("{:?} {:?}", self.scope, self.action)
     }
 }
 
@@ -204,11 +204,11 @@ pub struct PlannedFault {
     pub kind: &'static FaultKind,
     pub targets: Vec<Target>,
     /// The proxy whose connections a network fault affects. `None` means all proxies.
-    pub between: Option<usize>,
+    pub only_proxy: Option<usize>,
     /// The latency that a `Slow` fault adds.
     pub delay: Duration,
     /// The size of a clock step.
-    pub leap: Duration,
+    pub clock_step: Duration,
     pub from: Duration,
     pub until: Duration,
 }
@@ -216,12 +216,14 @@ pub struct PlannedFault {
 impl std::fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.kind.label())?;
-        match self.kind.what {
-            FaultAction::ClockForward | FaultAction::ClockBack => write!(f, " by {:?}", self.leap),
+        match self.kind.action {
+            FaultAction::ClockForward | FaultAction::ClockBack => {
+                write!(f, " by {:?}", self.clock_step)
+            }
             FaultAction::Slow => write!(f, " by {:?}", self.delay),
             _ => Ok(()),
         }?;
-        match self.between.filter(|_| self.kind.what.is_network_fault()) {
+        match self.only_proxy.filter(|_| self.kind.action.is_network_fault()) {
             Some(proxy) => write!(f, " (proxy {} only)", proxy + 1),
             None => Ok(()),
         }
@@ -260,6 +262,7 @@ pub fn plan(rng: &mut StdRng, length: Duration, assumptions: Assumptions) -> Vec
             planned.push(partition);
         }
     }
+
     let mut now = Duration::from_secs(1);
     loop {
         now += Duration::from_millis(rng.random_range(PARTITION_PAUSE_MS));
@@ -268,17 +271,18 @@ pub fn plan(rng: &mut StdRng, length: Duration, assumptions: Assumptions) -> Vec
         if until > length {
             return planned;
         }
+
         let active: Vec<&PlannedFault> =
             planned.iter().filter(|fault| fault.from <= until && now <= fault.until).collect();
         let is_calm = calm.iter().any(|calm| calm.start < until && now < calm.end);
-        if let Some(targets) = targets(rng, kind.whom, &active).filter(|_| !is_calm) {
-            let (between, unused) = (Some(rng.random_range(0..PROXIES)), Duration::ZERO);
+        if let Some(targets) = targets(rng, kind.scope, &active).filter(|_| !is_calm) {
+            let only_proxy = Some(rng.random_range(0..PROXIES));
             planned.push(PlannedFault {
                 kind,
                 targets,
-                between,
-                delay: unused,
-                leap: unused,
+                only_proxy,
+                delay: Duration::ZERO,
+                clock_step: Duration::ZERO,
                 from: now,
                 until,
             });
@@ -296,16 +300,19 @@ fn partition_around_data_loss(
     loss: &PlannedFault,
     planned: &[PlannedFault],
 ) -> Option<PlannedFault> {
-    let (FaultAction::Emptied, &[Target::Node(emptied)]) = (loss.kind.what, &loss.targets[..])
+    let (FaultAction::Emptied, &[Target::Node(emptied)]) = (loss.kind.action, &loss.targets[..])
     else {
         return None;
     };
-    let (from, until) = (loss.from.saturating_sub(BEFORE_DATA_LOSS), loss.until + AFTER_DATA_LOSS);
+
+    let from = loss.from.saturating_sub(BEFORE_DATA_LOSS);
+    let until = loss.until + AFTER_DATA_LOSS;
     let is_busy = |node: &Target| {
         planned
             .iter()
             .any(|fault| fault.from <= until && from <= fault.until && fault.targets.contains(node))
     };
+
     let group = GROUPS.iter().find(|group| group.contains(&emptied))?;
     let minority = group.len() - majority(group);
     let targets = group
@@ -313,11 +320,12 @@ fn partition_around_data_loss(
         .map(Target::Node)
         .filter(|node| !is_busy(node))
         .choose_multiple(rng, minority);
-    let between = Some(rng.random_range(0..PROXIES));
+
+    let only_proxy = Some(rng.random_range(0..PROXIES));
     (targets.len() == minority).then(|| PlannedFault {
         kind: &PARTITIONS[0],
         targets,
-        between,
+        only_proxy,
         from,
         until,
         ..loss.clone()
@@ -330,38 +338,42 @@ fn plan_faults(
     length: Duration,
     assumptions: Assumptions,
 ) -> (Vec<PlannedFault>, Vec<Range<Duration>>) {
-    let fits =
+    let is_allowed =
         |kind: &&FaultKind| assumptions == Assumptions::Guarded || kind.class == Assumptions::Hold;
     let mut planned: Vec<PlannedFault> = Vec::new();
-    let mut deck: Vec<&'static FaultKind> = Vec::new();
+    let mut round: Vec<&'static FaultKind> = Vec::new();
     let mut now = Duration::from_secs(1);
     let mut calm: Vec<Range<Duration>> = Vec::new();
+
     loop {
         if now > calm.last().map_or(Duration::ZERO, |calm| calm.end) + FAULT_PERIOD {
             let healed = planned.iter().map(|fault| fault.until).fold(now, Duration::max);
             now = healed + CALM_PERIOD;
             calm.push(healed..now);
         }
-        if deck.is_empty() {
+
+        if round.is_empty() {
             let weight = |kind: &FaultKind| if kind.class == assumptions { kind.weight } else { 1 };
-            deck = KINDS
+            round = KINDS
                 .iter()
-                .filter(fits)
+                .filter(is_allowed)
                 .flat_map(|kind| std::iter::repeat_n(kind, weight(kind)))
                 .collect();
-            deck.shuffle(rng);
+            round.shuffle(rng);
         }
-        let kind = deck.pop().expect("a deck holds cards");
+
+        let kind = round.pop().expect("a refilled round");
         let targets = loop {
             let active: Vec<&PlannedFault> =
                 planned.iter().filter(|fault| fault.until > now).collect();
-            match targets(rng, kind.whom, &active) {
+            match targets(rng, kind.scope, &active) {
                 Some(targets) => break targets,
                 None => {
-                    now = active.iter().map(|fault| fault.until).min().expect("somebody suffers")
+                    now = active.iter().map(|fault| fault.until).min().expect("an active fault")
                 }
             }
         };
+
         let until = now + Duration::from_millis(rng.random_range(kind.ms.0..=kind.ms.1));
         if until > length {
             return (planned, calm);
@@ -369,29 +381,32 @@ fn plan_faults(
         planned.push(PlannedFault {
             kind,
             targets,
-            between: rng.random_bool(0.5).then(|| rng.random_range(0..PROXIES)),
+            only_proxy: rng.random_bool(0.5).then(|| rng.random_range(0..PROXIES)),
             delay: Duration::from_millis(rng.random_range(10..200)),
-            leap: rng.random_range(MAX_CLOCK_STEP / 2..MAX_CLOCK_STEP),
+            clock_step: rng.random_range(MAX_CLOCK_STEP / 2..MAX_CLOCK_STEP),
             from: now,
             until,
         });
+
         let pause = if assumptions == Assumptions::Guarded { LONG_PAUSE_MS } else { PAUSE_MS };
         now += Duration::from_millis(rng.random_range(pause.0..=pause.1));
     }
 }
 
 /// Picks targets that have no active fault. Returns `None` if too few are available.
-fn targets(rng: &mut StdRng, whom: FaultScope, active: &[&PlannedFault]) -> Option<Vec<Target>> {
+fn targets(rng: &mut StdRng, scope: FaultScope, active: &[&PlannedFault]) -> Option<Vec<Target>> {
     let busy: Vec<Target> = active.iter().flat_map(|fault| fault.targets.iter().copied()).collect();
     let free_of = |targets: &mut dyn Iterator<Item = Target>| {
         targets.filter(|target| !busy.contains(target)).collect::<Vec<_>>()
     };
+
     // The default group stores most of the leases.
     let index = usize::from(rng.random_bool(0.35));
     let group = &GROUPS[index];
     let free_nodes = free_of(&mut group.clone().map(Target::Node));
     let free_proxies = free_of(&mut (0..PROXIES).map(Target::Proxy));
-    let (count, free) = match whom {
+
+    let (count, free) = match scope {
         FaultScope::Node if free_nodes.len() > majority(group) => (1, free_nodes),
         FaultScope::Majority => (majority(group), free_nodes),
         FaultScope::Partition => (rng.random_range(1..=majority(group)), free_nodes),
@@ -412,32 +427,33 @@ fn plans_cover_the_required_faults_without_overlapping_targets() {
         for (assumptions, seconds) in [(Assumptions::Hold, 60), (Assumptions::Guarded, 30)] {
             let length = Duration::from_secs(seconds);
             let plan = plan(&mut StdRng::seed_from_u64(seed), length, assumptions);
-            let dealt = |kind: &FaultKind| plan.iter().filter(|fault| fault.kind == kind).count();
+
+            let count = |kind: &FaultKind| plan.iter().filter(|fault| fault.kind == kind).count();
             let guarded: usize =
-                KINDS.iter().filter(|kind| kind.class == Assumptions::Guarded).map(dealt).sum();
+                KINDS.iter().filter(|kind| kind.class == Assumptions::Guarded).map(count).sum();
             if assumptions == Assumptions::Hold {
-                assert!(
-                    guarded == 0
-                        && KINDS
-                            .iter()
-                            .all(|kind| kind.class == Assumptions::Guarded || dealt(kind) >= 1),
-                    "{seed}"
-                );
+                assert_eq!(guarded, 0, "{seed}");
+                for kind in KINDS.iter().filter(|kind| kind.class != Assumptions::Guarded) {
+                    assert!(count(kind) >= 1, "{seed}: {kind:?}");
+                }
             } else {
                 assert!(guarded >= 1, "{seed}: {guarded}");
             }
-            assert!(PARTITIONS.iter().map(dealt).sum::<usize>() >= 5, "{seed}");
+            assert!(PARTITIONS.iter().map(count).sum::<usize>() >= 5, "{seed}");
+
             for fault in &plan {
-                assert!(fault.from < fault.until && fault.until <= length);
-                let at_once = plan
+                assert!(fault.from < fault.until);
+                assert!(fault.until <= length);
+
+                let concurrent = plan
                     .iter()
                     .filter(|other| other.from <= fault.from && fault.from < other.until);
                 let mut targets: Vec<Target> =
-                    at_once.flat_map(|other| other.targets.iter().copied()).collect();
+                    concurrent.flat_map(|other| other.targets.iter().copied()).collect();
                 let all = targets.len();
                 targets.sort();
                 targets.dedup();
-                assert_eq!(targets.len(), all, "{seed}: nobody suffers twice at a time");
+                assert_eq!(targets.len(), all, "{seed}: a target has two faults at once");
             }
         }
     }

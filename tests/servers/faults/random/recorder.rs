@@ -49,17 +49,15 @@ impl fmt::Display for LockTypeCounts {
 
 impl HistoryRecorder {
     pub fn new() -> Self {
-        let (leases, first_ends, register, kinds, counts, faults) = Default::default();
-        let inner = RecorderState {
+        Self::starting_now(RecorderState {
             history: History::verbose(),
-            leases,
-            first_ends,
-            register,
-            kinds,
-            counts,
-            faults,
-        };
-        Self::starting_now(inner)
+            leases: LeaseHistory::default(),
+            first_ends: BTreeMap::new(),
+            register: FencedRegisters::default(),
+            kinds: BTreeMap::new(),
+            counts: BTreeMap::new(),
+            faults: BTreeMap::new(),
+        })
     }
 
     pub fn note(&self, what: fmt::Arguments<'_>) {
@@ -87,10 +85,10 @@ impl HistoryRecorder {
     }
 
     pub fn lease(&self, lease: Lease) -> LeaseId {
-        let mut inner = self.state();
-        let id = inner.history.leases.len();
-        inner.history.note(self.now(), format_args!("lease {id}: {lease:?}"));
-        inner.history.leases.push(lease);
+        let mut state = self.state();
+        let id = state.history.leases.len();
+        state.history.note(self.now(), format_args!("lease {id}: {lease:?}"));
+        state.history.leases.push(lease);
         id
     }
 
@@ -108,9 +106,9 @@ impl HistoryRecorder {
     /// Records a downgrade as a new shared lease, and returns the ID of that lease.
     pub fn downgrade(&self, lease: LeaseId, from: Instant, until: Instant) -> LeaseId {
         let held = HeldInterval { from: self.at(from), until: self.at(until) };
-        let mut inner = self.state();
-        let id = inner.history.downgrade(lease, held);
-        inner.history.note(
+        let mut state = self.state();
+        let id = state.history.downgrade(lease, held);
+        state.history.note(
             self.now(),
             format_args!("lease {lease}: goes on as lease {id}, which others may share: {held:?}"),
         );
@@ -125,9 +123,9 @@ impl HistoryRecorder {
     /// Changes the time until which the client relies on a lease.
     pub fn until(&self, lease: LeaseId, instant: Instant, why: &str) {
         let until = self.at(instant);
-        let mut inner = self.state();
-        inner.history.note(self.now(), format_args!("lease {lease}: until {until:?}, {why}"));
-        if let Some(HeldInterval { until: held, .. }) = &mut inner.history.leases[lease].held {
+        let mut state = self.state();
+        state.history.note(self.now(), format_args!("lease {lease}: until {until:?}, {why}"));
+        if let Some(HeldInterval { until: held, .. }) = &mut state.history.leases[lease].held {
             *held = until;
         }
     }
@@ -135,19 +133,20 @@ impl HistoryRecorder {
     /// Writes to the register, or reads it if `reads` is set. Returns whether it accepted the
     /// token.
     pub fn write(&self, lease: LeaseId, name: &str, token: u64, reads: bool) -> bool {
-        let shown = Token::new(token).expect("a grant has a good token");
-        let mut inner = self.state();
+        let fencing_token = Token::new(token).expect("a grant has a good token");
+        let mut state = self.state();
         let at = self.now();
         let accepted = if reads {
-            inner.register.read(name, shown)
+            state.register.read(name, fencing_token)
         } else {
-            inner.register.write(name, shown)
+            state.register.write(name, fencing_token)
         };
-        inner.history.note(
+
+        state.history.note(
             at,
             format_args!("lease {lease}: write to {name}, or read ({reads}), accepted: {accepted}"),
         );
-        inner.history.writes.push(Write {
+        state.history.writes.push(Write {
             at,
             name: name.to_owned(),
             lease,
@@ -160,7 +159,8 @@ impl HistoryRecorder {
 
     /// Records a reported validity together with the time until which a quorum stores the lease.
     pub fn promise(&self, lease: LeaseId, until: Instant, kept_until: Instant) {
-        let (until, kept_until) = (self.at(until), self.at(kept_until));
+        let until = self.at(until);
+        let kept_until = self.at(kept_until);
         self.state().history.promises.push(ValidityPromise { lease, until, kept_until });
     }
 
@@ -194,9 +194,9 @@ impl HistoryRecorder {
     /// Records a confirmed release or revocation.
     pub fn end(&self, lease: LeaseId, kind: EndKind, exchange: Exchange) {
         self.note(format_args!("lease {lease}: ended by {kind:?} at proxy {}", exchange.proxy + 1));
-        let mut inner = self.state();
-        inner.first_ends.entry(lease).or_insert(exchange.answered);
-        inner.leases.ends.push(LeaseEnd { lease, kind, exchange });
+        let mut state = self.state();
+        state.first_ends.entry(lease).or_insert(exchange.answered);
+        state.leases.ends.push(LeaseEnd { lease, kind, exchange });
     }
 
     /// Records the lock ID that an adoption gave to a lease.

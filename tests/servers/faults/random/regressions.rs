@@ -11,11 +11,11 @@ use crate::support::*;
 #[tokio::test]
 #[ignore = "slow fault run"]
 async fn a_downgraded_lease_is_not_reported_lost_while_one_of_its_nodes_is_unresponsive() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
     let lease =
         granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("config") }).await;
+
     let renewal =
         |downgrade| RenewRequest { lock_id: lease.lock_id.clone(), ttl: seconds(200), downgrade };
     let renewed = client.renew(renewal(true)).await.unwrap().into_inner().outcome;
@@ -24,9 +24,10 @@ async fn a_downgraded_lease_is_not_reported_lost_while_one_of_its_nodes_is_unres
 
     cluster.nodes[1].cli(&["DEL", "lock:config"]);
     cluster.nodes[2].pause();
-    let silent = client.renew(renewal(false)).await;
+    let without_quorum = client.renew(renewal(false)).await;
     cluster.nodes[2].resume();
-    assert_eq!(silent.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(without_quorum.unwrap_err().code(), Code::Unavailable);
+
     until("a quorum to answer", || async {
         let renewed = client.clone().renew(renewal(false)).await.ok()?.into_inner().outcome;
         assert!(matches!(renewed, Some(Renewal::Renewed(_))), "{renewed:?}");

@@ -52,11 +52,13 @@ impl Report<'_> {
             self.title
         );
         self.write_verdict(&mut page);
+
         page.push_str("<h2>Timeline</h2>");
         self.write_key(&mut page);
         let timeline = Timeline::of(self.history);
         let _ = write!(page, "<div class=timeline><div class=lanes>{}</div>", timeline.labels());
         let _ = write!(page, "<div class=scroll>{}</div></div>", timeline.drawing());
+
         page.push_str("<h2>Figures</h2><div class=tables>");
         for (caption, rows) in &self.figures {
             let _ = write!(page, "<table><caption>{caption}</caption>");
@@ -78,6 +80,7 @@ impl Report<'_> {
             );
             return;
         }
+
         let _ = write!(page, "<p class=bad>{} broken promises:</p><ul>", self.violations.len());
         for violation in self.violations {
             let _ = write!(page, "<li>{}", escape(&violation.to_string()));
@@ -115,13 +118,17 @@ impl<'a> Timeline<'a> {
             .max()
             .unwrap_or(Duration::from_secs(1))
             .as_secs_f64();
-        let (mut lanes, mut height) = (BTreeMap::new(), AXIS);
+
+        let mut lanes = BTreeMap::new();
+        let mut height = AXIS;
         let servers = Target::all().map(|target| (target.to_string(), SERVER_LANE));
         let names = NAMES.iter().chain(&PATHS).map(|name| ((*name).to_owned(), NAME_LANE));
-        for (lane, tall) in names.chain(servers).chain([("clients".to_owned(), SERVER_LANE)]) {
-            lanes.insert(lane, (height, tall));
-            height += tall;
+        for (lane, lane_height) in names.chain(servers).chain([("clients".to_owned(), SERVER_LANE)])
+        {
+            lanes.insert(lane, (height, lane_height));
+            height += lane_height;
         }
+
         // Short runs fill a screen; long ones are drawn smaller, so that a browser can show them.
         let scale = (60_000.0 / seconds).clamp(1.0, (1_300.0 / seconds).max(20.0));
         Self { history, seconds, scale, lanes, height }
@@ -133,11 +140,11 @@ impl<'a> Timeline<'a> {
 
     fn labels(&self) -> String {
         let mut drawing = format!("<svg width=80 height={}>", self.height);
-        for (lane, (top, tall)) in &self.lanes {
+        for (lane, (top, lane_height)) in &self.lanes {
             let _ = write!(
                 drawing,
                 "<text x=6 y={:.0}>{}</text>",
-                top + tall / 2.0 + 4.0,
+                top + lane_height / 2.0 + 4.0,
                 escape(lane)
             );
         }
@@ -151,6 +158,7 @@ impl<'a> Timeline<'a> {
         for fault in &self.history.faults {
             self.draw_fault(&mut drawing, fault);
         }
+
         let mut rows: BTreeMap<&str, usize> = BTreeMap::new();
         let mut locks = self.history.locks();
         locks.sort_by_key(|lock| lock.granted_by);
@@ -160,9 +168,11 @@ impl<'a> Timeline<'a> {
             *row += 1;
             self.draw_lease(&mut drawing, lease, *row % 2);
         }
+
         for write in self.history.writes.iter().filter(|write| !write.accepted) {
-            let (x, (top, tall)) = (self.x(write.at), self.lane(&write.name).unwrap_or_default());
-            let y = top + tall / 2.0;
+            let x = self.x(write.at);
+            let (top, lane_height) = self.lane(&write.name).unwrap_or_default();
+            let y = top + lane_height / 2.0;
             let cross = format!("M{:.1} {:.1}l6 6m0 -6l-6 6", x - 3.0, y - 3.0);
             let _ = write!(
                 drawing,
@@ -191,25 +201,30 @@ impl<'a> Timeline<'a> {
             );
             let _ = write!(drawing, "<text x={} y=15>{second} s</text>", x + 2.0);
         }
+
         for (top, _) in self.lanes.values() {
             let _ = write!(drawing, "<line class=grid x1=0 x2={width} y1={top} y2=\"{top}\" />");
         }
     }
 
     fn draw_lease(&self, drawing: &mut String, lease: &Lease, row: usize) {
-        let (Some(held), Some((top, tall))) = (lease.held, self.lane(&lease.name)) else { return };
+        let (Some(held), Some((top, lane_height))) = (lease.held, self.lane(&lease.name)) else {
+            return;
+        };
         let number: usize = lease
             .client
             .rsplit(' ')
             .next()
             .and_then(|number| number.parse().ok())
             .unwrap_or_default();
-        let (x, y) = (self.x(held.from), top + 2.0 + row as f64 * (tall / 2.0 - 1.0));
+
+        let x = self.x(held.from);
+        let y = top + 2.0 + row as f64 * (lane_height / 2.0 - 1.0);
         let _ = write!(
             drawing,
             "<rect x={x:.1} y={y} width={:.1} height={} fill=\"hsl({} 60% {}%)\"><title>{}: token {:?}, {:.3} to {:.3} s</title></rect>",
             (self.x(held.until) - x).max(1.0),
-            tall / 2.0 - 3.0,
+            lane_height / 2.0 - 3.0,
             number * 137 % 360,
             45 + number % 3 * 10,
             escape(&lease.client),
@@ -220,13 +235,15 @@ impl<'a> Timeline<'a> {
     }
 
     fn draw_fault(&self, drawing: &mut String, fault: &Fault) {
-        let Some((top, tall)) = self.lanes.get(&fault.to) else { return };
-        let (x, width) = (self.x(fault.from), (self.x(fault.until) - self.x(fault.from)).max(2.0));
+        let Some((top, lane_height)) = self.lanes.get(&fault.to) else { return };
+        let x = self.x(fault.from);
+        let width = (self.x(fault.until) - self.x(fault.from)).max(2.0);
         let (_, colour, _) = COLOURS
             .iter()
             .find(|(word, _, _)| fault.what.contains(word))
             .expect("the last fits all");
         let opacity = if fault.to == "clients" { 0.3 } else { 1.0 };
+
         if fault.what.starts_with("Majority") || fault.what.starts_with("Counter") {
             let _ = write!(
                 drawing,
@@ -238,7 +255,7 @@ impl<'a> Timeline<'a> {
             drawing,
             "<rect x={x:.1} y={} width={width:.1} height={} fill=\"{colour}\" opacity={opacity}><title>{}, {:.3} to {:.3} s</title></rect>",
             top + 2.0,
-            tall - 4.0,
+            lane_height - 4.0,
             escape(&fault.what),
             fault.from.as_secs_f64(),
             fault.until.as_secs_f64()

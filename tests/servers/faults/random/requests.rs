@@ -36,17 +36,17 @@ const fn kind(name: &'static str, grants: f64, refusals: f64) -> LockTypeMinimum
     LockTypeMinimums { name, grants, refusals }
 }
 
-const ALONE: &str = "alone";
+const EXCLUSIVE: &str = "alone";
 const SLOTS: &str = "slots";
 const SHARED: &str = "shared";
-const SEVERAL: &str = "several";
+const MULTI_KEY: &str = "several";
 const SUBTREE: &str = "subtree";
 
 pub const KINDS: [LockTypeMinimums; 5] = [
-    kind(ALONE, 9.0, 7.0),
+    kind(EXCLUSIVE, 9.0, 7.0),
     kind(SLOTS, 12.0, 2.5),
     kind(SHARED, 11.0, 5.0),
-    kind(SEVERAL, 4.0, 10.0),
+    kind(MULTI_KEY, 4.0, 10.0),
     kind(SUBTREE, 1.0, 13.0),
 ];
 
@@ -54,10 +54,10 @@ pub const KINDS: [LockTypeMinimums; 5] = [
 pub fn kind_of(request: &AcquireRequest) -> &'static str {
     match request {
         AcquireRequest { subtree: true, .. } => SUBTREE,
-        AcquireRequest { more_names, .. } if !more_names.is_empty() => SEVERAL,
+        AcquireRequest { more_names, .. } if !more_names.is_empty() => MULTI_KEY,
         AcquireRequest { slots: 2.., .. } => SLOTS,
         request if is_shared(request) => SHARED,
-        _ => ALONE,
+        _ => EXCLUSIVE,
     }
 }
 
@@ -71,6 +71,7 @@ pub fn random_lock(rng: &mut StdRng) -> AcquireRequest {
     let mut names = in_one_group.choose_multiple(rng, MAX_NAMES).map(|name| (*name).to_owned());
     let mut request =
         AcquireRequest { name: names.next().expect("there are names"), ..Default::default() };
+
     match rng.random_range(0..10) {
         0 | 1 => {
             request.name = (*SEMAPHORE_NAMES.choose(rng).expect("there are some")).to_owned();

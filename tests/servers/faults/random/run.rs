@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::clients::{CLIENTS, Client, LONGEST_TTL_MS, PRIVATE_CLIENTS};
-use super::deployment::Deployment;
+use super::deployment::FaultDeployment;
 use super::lease_checks;
 use super::lease_history::InjectedFault;
 use super::plan::{MAX_CLOCK_STEP, PROXIES, PlannedFault, plan};
@@ -41,13 +41,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The minimum grant rate of a meaningful run. This and the following rates are a tenth of those on
 /// a machine with two busy cores.
-const GRANTS_A_MINUTE: f64 = 40.0;
-const LOSSES_A_MINUTE: f64 = 80.0;
-const REFUSED_WRITES_A_MINUTE: f64 = 1.5;
+const GRANTS_PER_MINUTE: f64 = 40.0;
+const LOSSES_PER_MINUTE: f64 = 80.0;
+const REFUSED_WRITES_PER_MINUTE: f64 = 1.5;
 
 /// The minimum rate per minute of each situation that [`lease_checks::coverage`] counts. Minimums
 /// are rounded down, so the rarest situations are required only in longer runs.
-const COVERAGE_A_MINUTE: &[(&str, f64)] = &[
+const COVERAGE_PER_MINUTE: &[(&str, f64)] = &[
     ("valid: Renew", 15.0),
     ("valid: session renewal", 12.0),
     ("valid: adoption", 5.0),
@@ -84,7 +84,7 @@ const COVERAGE_A_MINUTE: &[(&str, f64)] = &[
 ];
 
 /// The additional minimum for runs in which nodes lose their data.
-const DATA_LOSS_COVERAGE_A_MINUTE: (&str, f64) =
+const DATA_LOSS_COVERAGE_PER_MINUTE: (&str, f64) =
     ("ended: with a node cut off, before a data loss", 5.0);
 
 /// The number of clients that probe ended leases.
@@ -126,25 +126,28 @@ impl FaultRun {
             Err(_) => rand::random::<u64>(),
         };
         eprintln!("{name}: FAULTS_SEED={seed}, {} s of faults", length.as_secs());
+
         let mut rng = StdRng::seed_from_u64(seed);
         let faults = plan(&mut rng, length, assumptions);
-        let mut world = Deployment::start().await;
+        let mut deployment = FaultDeployment::start().await;
         let run = Self { name, seed, assumptions, length, record: HistoryRecorder::new(), faults };
 
         let stopping = Arc::new(AtomicBool::new(false));
         let mut operator = Client {
             name: "operator".to_owned(),
             rng,
-            proxies: world.channels.clone(),
+            proxies: deployment.channels.clone(),
             record: run.record.clone(),
             stopping: stopping.clone(),
             stale_ids: Vec::new(),
             private: None,
         };
+
         let clients = start_clients(&mut operator);
-        run.drive(&mut world).await;
+        run.drive(&mut deployment).await;
         stopping.store(true, Ordering::Relaxed);
         clients.join_all().await;
+
         let (group, ()) = tokio::join!(operator.wait_for_no_migration(), run.recover(&operator));
         // The last migration writes no lock keys, so it can run while the remaining ones expire.
         let migrate = async {
@@ -152,39 +155,45 @@ impl FaultRun {
                 operator.complete_migration(&group).await;
             }
         };
-        tokio::join!(migrate, run.wait_for_expiry(&world));
-        run.find_leftovers(&world);
-        world.assert_foreign_keys_unchanged();
+        tokio::join!(migrate, run.wait_for_expiry(&deployment));
+
+        run.find_leftovers(&deployment);
+        deployment.assert_foreign_keys_unchanged();
         run.conclude()
     }
 
     /// Starts and ends each fault on schedule. After a violation, ends all active faults and stops.
-    async fn drive(&self, world: &mut Deployment) {
+    async fn drive(&self, deployment: &mut FaultDeployment) {
         let mut due: Vec<(Duration, bool, usize)> = Vec::new();
         for (index, fault) in self.faults.iter().enumerate() {
             due.extend([(fault.from, true, index), (fault.until, false, index)]);
         }
         due.sort();
-        let (mut begun, mut progress, mut broken) = (BTreeMap::new(), PROGRESS_INTERVAL, false);
+
+        let mut active = BTreeMap::new();
+        let mut progress = PROGRESS_INTERVAL;
+        let mut has_violation = false;
         for (when, begins, index) in due {
-            while !broken && self.record.now() < when {
+            while !has_violation && self.record.now() < when {
                 sleep(when.min(progress).saturating_sub(self.record.now())).await;
                 if self.record.now() >= progress {
                     progress += PROGRESS_INTERVAL;
-                    broken = self.print_progress(begun.len());
+                    has_violation = self.print_progress(active.len());
                 }
             }
+
             let fault = &self.faults[index];
-            if begins && !broken {
+            if begins && !has_violation {
                 self.record.note(format_args!("{fault:?}"));
-                begun.insert(index, self.record_start(fault));
-                world.begin(fault);
-            } else if let Some((recorded, from)) = begun.remove(&index) {
-                world.end(fault).await;
+                active.insert(index, self.record_start(fault));
+                deployment.begin(fault);
+            } else if let Some((recorded, from)) = active.remove(&index) {
+                deployment.end(fault).await;
                 self.record.state().leases.faults[recorded].during.end = self.record.now();
                 self.record.count_fault(&fault.kind.label());
                 for target in &fault.targets {
-                    let (what, to) = (fault.to_string(), target.to_string());
+                    let what = fault.to_string();
+                    let to = target.to_string();
                     self.record.fault(Fault { what, to, from, until: self.record.now() });
                 }
             }
@@ -193,8 +202,10 @@ impl FaultRun {
 
     /// Adds a fault to the lease history, and returns its index there and its start time.
     fn record_start(&self, fault: &PlannedFault) -> (usize, RunTime) {
-        let (action, from) = (fault.kind.what, self.record.now());
-        let only_proxy = fault.between.filter(|_| action.is_network_fault());
+        let action = fault.kind.action;
+        let from = self.record.now();
+        let only_proxy = fault.only_proxy.filter(|_| action.is_network_fault());
+
         let faults = &mut self.record.state().leases.faults;
         faults.push(InjectedFault {
             action,
@@ -205,18 +216,18 @@ impl FaultRun {
         (faults.len() - 1, from)
     }
 
-    fn violations(&self, inner: &RecorderState) -> Vec<Violation> {
-        [check_history(&inner.history, self.assumptions), lease_checks::check(&inner.leases)]
+    fn violations(&self, state: &RecorderState) -> Vec<Violation> {
+        [check_history(&state.history, self.assumptions), lease_checks::check(&state.leases)]
             .concat()
     }
 
     /// Prints the progress, and returns whether a guarantee has already been violated.
     fn print_progress(&self, active: usize) -> bool {
-        let inner = self.record.state();
-        let tally = inner.history.tally();
-        let broken = self.violations(&inner).len();
+        let state = self.record.state();
+        let tally = state.history.tally();
+        let violations = self.violations(&state).len();
         eprintln!(
-            "{}: {} of {} s: {} grants, {} losses, {} writes, {} refused; {} faults over, {active} active; {} overlaps, {broken} \
+            "{}: {} of {} s: {} grants, {} losses, {} writes, {} refused; {} faults over, {active} active; {} overlaps, {violations} \
              promises broken",
             self.name,
             self.record.now().as_secs(),
@@ -225,10 +236,10 @@ impl FaultRun {
             tally.losses,
             tally.writes,
             tally.refused_writes,
-            inner.faults.values().sum::<usize>(),
-            overlaps(&inner.history),
+            state.faults.values().sum::<usize>(),
+            overlaps(&state.history),
         );
-        broken > 0
+        violations > 0
     }
 
     /// Acquires every name after the last fault. Each must be granted within its TTL plus a margin.
@@ -238,18 +249,19 @@ impl FaultRun {
         let private = (CLIENTS..CLIENTS + PRIVATE_CLIENTS).flat_map(|client| {
             requests::requests_for_all_names().map(move |lock| requests::make_private(lock, client))
         });
+
         for (number, lock) in requests::requests_for_all_names().chain(private).enumerate() {
             let request =
                 proto::AcquireRequest { ttl: millis(LONGEST_TTL_MS), wait: millis(5_000), ..lock };
             let mut granted = None;
             while granted.is_none() && Instant::now() < due {
                 let mut client = LockServiceClient::new(operator.channel(number % PROXIES));
-                let answer = client
+                let response = client
                     .acquire(request.clone())
                     .await
                     .ok()
-                    .and_then(|answer| answer.into_inner().outcome);
-                if let Some(Outcome::Granted(lease)) = answer {
+                    .and_then(|response| response.into_inner().outcome);
+                if let Some(Outcome::Granted(lease)) = response {
                     granted = Some(self.record.now());
                     // If the release fails, the next request waits for the lease to expire.
                     let _ = client
@@ -257,7 +269,9 @@ impl FaultRun {
                         .await;
                 }
             }
-            let (asked, due) = (self.record.at(asked), self.record.at(due));
+
+            let asked = self.record.at(asked);
+            let due = self.record.at(due);
             self.record.state().history.recoveries.push(RecoveryCheck {
                 name: request.name,
                 asked,
@@ -268,13 +282,13 @@ impl FaultRun {
     }
 
     /// Waits until all locks must have expired.
-    async fn wait_for_expiry(&self, world: &Deployment) {
-        world.settled().await;
+    async fn wait_for_expiry(&self, deployment: &FaultDeployment) {
+        deployment.wait_until_idle().await;
         sleep(EXPIRY_WAIT).await;
     }
 
-    fn find_leftovers(&self, world: &Deployment) {
-        for (node, key) in world.leftovers() {
+    fn find_leftovers(&self, deployment: &FaultDeployment) {
+        for (node, key) in deployment.leftovers() {
             self.record.state().history.leftovers.push(LeftoverKey {
                 node: node.to_string(),
                 key,
@@ -285,48 +299,60 @@ impl FaultRun {
 
     /// Writes the report and checks the guarantees. Returns the activity that the run lacked.
     fn conclude(&self) -> Option<String> {
-        let inner = self.record.state();
-        let (violations, coverage) =
-            (self.violations(&inner), lease_checks::coverage(&inner.leases));
+        let state = self.record.state();
+        let violations = self.violations(&state);
+        let coverage = lease_checks::coverage(&state.leases);
+
         let title =
             format!("{}: {} s of faults, seed {}", self.name, self.length.as_secs(), self.seed);
-        let figures = self.figures(&inner, &coverage);
+        let figures = self.figures(&state, &coverage);
         for (caption, rows) in &figures {
             eprintln!("{}: {caption}: {rows:?}", self.name);
         }
-        let report = Report { title, history: &inner.history, figures, violations: &violations };
-        let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("faults");
-        std::fs::create_dir_all(&directory).unwrap();
-        let page = directory.join(if self.assumptions == Assumptions::Hold {
-            "report.html"
-        } else {
-            "guarded.html"
+        self.write_report(&Report {
+            title,
+            history: &state.history,
+            figures,
+            violations: &violations,
         });
-        std::fs::write(&page, report.html()).unwrap();
-        std::fs::write(page.with_extension("log"), inner.history.lines().join("\n")).unwrap();
-        eprintln!("{}: {}", self.name, page.display());
+
         for violation in &violations {
             eprintln!("{}: {violation}", self.name);
         }
         assert!(
             violations.is_empty(),
-            "FAULTS_SEED={}: {} promises broken",
+            "FAULTS_SEED={}: {} violations",
             self.seed,
             violations.len()
         );
+
         let planned = self.faults.iter().map(|fault| fault.kind.label());
         let missing: Vec<String> =
-            planned.filter(|kind| !inner.faults.contains_key(kind)).collect();
+            planned.filter(|kind| !state.faults.contains_key(kind)).collect();
         assert!(missing.is_empty(), "planned and not done: {missing:?}");
-        self.missing_activity(&inner, &coverage)
+        self.missing_activity(&state, &coverage)
+    }
+
+    /// Writes the HTML report and the full history to `target/faults`.
+    fn write_report(&self, report: &Report<'_>) {
+        let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("faults");
+        std::fs::create_dir_all(&directory).unwrap();
+
+        let file =
+            if self.assumptions == Assumptions::Hold { "report.html" } else { "guarded.html" };
+        let page = directory.join(file);
+        std::fs::write(&page, report.html()).unwrap();
+        std::fs::write(page.with_extension("log"), report.history.lines().join("\n")).unwrap();
+        eprintln!("{}: {}", self.name, page.display());
     }
 
     fn figures(
         &self,
-        inner: &RecorderState,
+        state: &RecorderState,
         coverage: &BTreeMap<String, usize>,
     ) -> Vec<(&'static str, BTreeMap<String, String>)> {
-        let (history, tally) = (&inner.history, inner.history.tally());
+        let history = &state.history;
+        let tally = state.history.tally();
         let table = |rows: &[(&str, String)]| {
             rows.iter().map(|(what, value)| ((*what).to_owned(), value.clone())).collect()
         };
@@ -336,7 +362,8 @@ impl FaultRun {
                 .map(|(what, count)| (what.clone(), count.to_string()))
                 .collect::<BTreeMap<_, _>>()
         };
-        let waited = AcquireLatency::of(history);
+        let latency = AcquireLatency::of(history);
+
         vec![
             (
                 "Run",
@@ -347,16 +374,16 @@ impl FaultRun {
                     ("stale writes refused", tally.refused_writes.to_string()),
                     ("calls", history.calls.len().to_string()),
                     ("dead lock ids used in vain", history.stale_id_uses.len().to_string()),
-                    ("faults", inner.faults.values().sum::<usize>().to_string()),
+                    ("faults", state.faults.values().sum::<usize>().to_string()),
                     ("overlapping leases", overlaps(history).to_string()),
-                    ("acquire to grant, median", format!("{:.0} ms", waited.median)),
-                    ("acquire to grant, p99", format!("{:.0} ms", waited.p99)),
-                    ("acquire to grant, longest", format!("{:.0} ms", waited.longest)),
+                    ("acquire to grant, median", format!("{:.0} ms", latency.median)),
+                    ("acquire to grant, p99", format!("{:.0} ms", latency.p99)),
+                    ("acquire to grant, longest", format!("{:.0} ms", latency.longest)),
                 ]),
             ),
             (
                 "Kinds",
-                inner
+                state
                     .kinds
                     .iter()
                     .map(|(kind, tally)| ((*kind).to_owned(), tally.to_string()))
@@ -370,41 +397,48 @@ impl FaultRun {
                     .map(|(how, count)| ((*how).to_owned(), count.to_string()))
                     .collect(),
             ),
-            ("Clients", numbers(&inner.counts)),
+            ("Clients", numbers(&state.counts)),
             ("Lease checks", numbers(coverage)),
-            ("Faults", numbers(&inner.faults)),
+            ("Faults", numbers(&state.faults)),
         ]
     }
 
     fn missing_activity(
         &self,
-        inner: &RecorderState,
+        state: &RecorderState,
         coverage: &BTreeMap<String, usize>,
     ) -> Option<String> {
-        let (tally, minutes) = (inner.history.tally(), self.length.as_secs_f64() / 60.0);
+        let tally = state.history.tally();
+        let minutes = self.length.as_secs_f64() / 60.0;
         // Expect less activity, because nothing is granted while a majority cannot vote.
         let share = if self.assumptions == Assumptions::Hold { 1.0 } else { 0.1 };
-        let few = |count: usize, a_minute: f64| (count as f64) < a_minute * minutes * share;
-        if few(tally.grants, GRANTS_A_MINUTE)
-            || few(tally.losses, LOSSES_A_MINUTE)
-            || few(tally.refused_writes, REFUSED_WRITES_A_MINUTE)
+        let is_too_few =
+            |count: usize, per_minute: f64| (count as f64) < per_minute * minutes * share;
+
+        if is_too_few(tally.grants, GRANTS_PER_MINUTE)
+            || is_too_few(tally.losses, LOSSES_PER_MINUTE)
+            || is_too_few(tally.refused_writes, REFUSED_WRITES_PER_MINUTE)
         {
             return Some(format!("{tally:?}"));
         }
-        if inner.history.stale_id_uses.is_empty() {
+        if state.history.stale_id_uses.is_empty() {
             return Some("no client used the lock ID of an ended lease".to_owned());
         }
+
         for kind in &KINDS {
-            let of_kind = inner.kinds.get(kind.name).copied().unwrap_or_default();
-            if few(of_kind.grants, kind.grants) || few(of_kind.refusals, kind.refusals) {
+            let of_kind = state.kinds.get(kind.name).copied().unwrap_or_default();
+            if is_too_few(of_kind.grants, kind.grants)
+                || is_too_few(of_kind.refusals, kind.refusals)
+            {
                 return Some(format!("{}: {of_kind:?}", kind.name));
             }
         }
+
         let data_loss =
-            (self.assumptions == Assumptions::Guarded).then_some(&DATA_LOSS_COVERAGE_A_MINUTE);
-        COVERAGE_A_MINUTE.iter().chain(data_loss).find_map(|(situation, a_minute)| {
+            (self.assumptions == Assumptions::Guarded).then_some(&DATA_LOSS_COVERAGE_PER_MINUTE);
+        COVERAGE_PER_MINUTE.iter().chain(data_loss).find_map(|(situation, per_minute)| {
             let count = coverage.get(*situation).copied().unwrap_or_default();
-            let minimum = (a_minute * minutes * share) as usize;
+            let minimum = (per_minute * minutes * share) as usize;
             (count < minimum).then(|| {
                 format!("{situation:?} occurred {count} times; a meaningful run needs {minimum}")
             })
@@ -436,17 +470,18 @@ struct AcquireLatency {
 impl AcquireLatency {
     fn of(history: &History) -> Self {
         let leases = history.leases.iter();
-        let mut waited: Vec<f64> = leases
+        let mut latency: Vec<f64> = leases
             .map(|lease| (lease.granted_by - lease.not_before).as_secs_f64() * 1_000.0)
             .collect();
-        waited.sort_by(f64::total_cmp);
-        let part = |part: f64| {
-            waited.get((waited.len() as f64 * part) as usize).copied().unwrap_or_default()
+        latency.sort_by(f64::total_cmp);
+
+        let percentile = |quantile: f64| {
+            latency.get((latency.len() as f64 * quantile) as usize).copied().unwrap_or_default()
         };
         Self {
-            median: part(0.5),
-            p99: part(0.99),
-            longest: waited.last().copied().unwrap_or_default(),
+            median: percentile(0.5),
+            p99: percentile(0.99),
+            longest: latency.last().copied().unwrap_or_default(),
         }
     }
 }

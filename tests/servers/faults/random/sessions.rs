@@ -76,6 +76,7 @@ impl Session {
         let responses =
             timeout(RESPONSE_TIMEOUT, client.session(messages)).await.ok()?.ok()?.into_inner();
         let mut session = Self { proxy, requests: Some(requests), responses, sent: Vec::new() };
+
         let is_acquire = matches!(message, ClientMessage::Acquire(_));
         session.send(message);
         match session.next(Instant::now() + wait + RESPONSE_TIMEOUT).await {
@@ -106,6 +107,7 @@ impl Session {
                     let message = response.message.expect("a message");
                     let is_invalid = matches!(&message, ProxyMessage::Failed(failed) if failed.code == Code::InvalidArgument as u32);
                     assert!(!is_invalid, "a client sent an invalid request: {message:?}");
+
                     let acked = self.sent[response.acked_seq as usize - 1];
                     return Ok(SessionEvent {
                         message,
@@ -165,6 +167,7 @@ pub async fn acquire_in_session(
     let (session, event) = Session::start(proxy, message, std_duration(request.wait))
         .await
         .ok_or("session without a response")?;
+
     let served_for = prost_types::Duration::try_from(event.since_ack).ok();
     let outcome = match event.message {
         ProxyMessage::Granted(proto::SessionGranted {
@@ -193,17 +196,18 @@ pub async fn acquire_in_session(
         }
         _ => Err("failed in a session"),
     };
+
     session.close();
     outcome
 }
 
 impl Client {
-    /// Sends one adoption to a proxy other than `but`. Returns `None` without a definite response.
+    /// Sends one adoption to a proxy other than `except`. Returns `None` without a definite response.
     pub async fn try_adopt(
         &mut self,
         lock_id: &str,
         attempt: u32,
-        but: Option<usize>,
+        except: Option<usize>,
     ) -> Option<Adoption> {
         let adopt = proto::SessionAdopt {
             lock_id: lock_id.to_owned(),
@@ -213,8 +217,9 @@ impl Client {
         };
         let sent = Instant::now();
         let (session, event) =
-            Session::start(self.random_proxy(but), ClientMessage::Adopt(adopt), Duration::ZERO)
+            Session::start(self.random_proxy(except), ClientMessage::Adopt(adopt), Duration::ZERO)
                 .await?;
+
         let exchange = self.record.exchange(session.proxy, sent);
         match &event.message {
             ProxyMessage::Granted(granted) => Some(Adoption {
@@ -248,6 +253,7 @@ impl Client {
                 adopted.is_some(),
                 claim,
             );
+
             let Some((session, lock_id, expiry)) = adopted else { break };
             self.record.count(if previous.is_some() {
                 "adopted from another proxy's session"
@@ -255,9 +261,12 @@ impl Client {
                 "adopted"
             });
             self.record.add_lock_id(lease.first_id, &lock_id);
-            (lease.lock_id, lease.adopting, lease.adopted, lease.needs_session) =
-                (lock_id, false, true, true);
+            lease.lock_id = lock_id;
+            lease.adopting = false;
+            lease.adopted = true;
+            lease.needs_session = true;
             lease.set_validity(expiry, "adopted");
+
             // The previous session releases the old lock ID, which must have no effect.
             if let Some(previous) = lease.session.replace(session) {
                 previous.close();
@@ -275,6 +284,7 @@ impl Client {
             ttl: None,
             downgrade,
         }));
+
         let is_response = |message: &ProxyMessage| {
             matches!(message, ProxyMessage::Renewed(_) | ProxyMessage::Failed(_))
         };
@@ -291,11 +301,13 @@ impl Client {
         keep_for: Duration,
     ) -> Option<(ReleaseOutcome, Exchange)> {
         let session = lease.session.as_mut()?;
-        let (proxy, sent) = (session.proxy, Instant::now());
+        let proxy = session.proxy;
+        let sent = Instant::now();
         session.send(ClientMessage::Release(proto::SessionRelease {
             lease: LEASE,
             keep_for: keep_for.try_into().ok(),
         }));
+
         let is_response = |message: &ProxyMessage| matches!(message, ProxyMessage::Released(_));
         match self.read_session(lease, RESPONSE_TIMEOUT, is_response).await? {
             ProxyMessage::Released(released) => {
@@ -325,6 +337,7 @@ impl Client {
                     return None;
                 }
             };
+
             let exchange = self.record.exchange(session.proxy, event.acked);
             match &event.message {
                 ProxyMessage::Renewed(renewed) => {
@@ -355,10 +368,12 @@ impl Client {
                         lease.valid_until.min(event.expiry(lost.validity)),
                         "lost in a session",
                     );
-                    (lease.session, lease.given_up) = (None, true);
+                    lease.session = None;
+                    lease.given_up = true;
                 }
                 _ => {}
             }
+
             if is_awaited(&event.message) {
                 return Some(event.message);
             }

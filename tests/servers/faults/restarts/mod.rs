@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use crate::oracle::history::{HeldInterval, History, Lease};
 use crate::oracle::overlaps;
 use crate::support::recorder::Recorder;
-use crate::support::{Cluster, Proxy, Redis, millis, std_duration, token, until};
+use crate::support::{Deployment, Redis, millis, std_duration, token, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -28,7 +28,7 @@ const NODES: usize = 5;
 const NAMES: u32 = 150;
 const CLIENTS: usize = 48;
 const MAX_TTL: Duration = Duration::from_secs(2);
-const FLAGS: [&str; 4] = ["--limits-max-ttl", "2s", "--limits-default-ttl", "2s"];
+const TTL_FLAGS: [&str; 4] = ["--limits-max-ttl", "2s", "--limits-default-ttl", "2s"];
 
 /// How long two nodes are down together. Locks granted meanwhile are stored only on the other
 /// three.
@@ -77,7 +77,8 @@ impl Workers {
     ) -> Self {
         let mut workers = Self::default();
         for number in 0..CLIENTS {
-            let (rng, stopping) = (StdRng::seed_from_u64(rng.random()), workers.stopping.clone());
+            let rng = StdRng::seed_from_u64(rng.random());
+            let stopping = workers.stopping.clone();
             workers.tasks.spawn(work(number, rng, proxies.to_vec(), record.clone(), stopping));
         }
         workers
@@ -101,22 +102,25 @@ async fn work(
     while !stopping.load(Ordering::Relaxed) {
         let name = format!("job/{}", rng.random_range(0..NAMES));
         let client = &mut proxies[rng.random_range(0..2)];
+
         let sent = Instant::now();
         let request =
             proto::AcquireRequest { name: name.clone(), ttl: millis(2_000), ..Default::default() };
-        let answer =
-            client.acquire(request).await.ok().and_then(|answer| answer.into_inner().outcome);
-        let Some(Outcome::Granted(grant)) = answer else {
+        let response =
+            client.acquire(request).await.ok().and_then(|response| response.into_inner().outcome);
+        let Some(Outcome::Granted(grant)) = response else {
             // The lock is held, or too few nodes can vote right now.
             sleep(Duration::from_millis(rng.random_range(1..30))).await;
             continue;
         };
-        let ends = sent + std_duration(grant.served_for) + std_duration(grant.validity);
-        let (from, until) = (Instant::now(), ends);
+
+        let valid_until = sent + std_duration(grant.served_for) + std_duration(grant.validity);
+        let from = Instant::now();
         let index = {
             let mut history = record.state();
-            let held = HeldInterval { from: record.at(from), until: record.at(until) };
-            let (granted_by, not_before) = (held.from, record.at(sent));
+            let held = HeldInterval { from: record.at(from), until: record.at(valid_until) };
+            let granted_by = held.from;
+            let not_before = record.at(sent);
             let client = format!("client {number}");
             let token = Some(token(&grant));
             history.leases.push(Lease {
@@ -130,11 +134,13 @@ async fn work(
             });
             history.leases.len() - 1
         };
+
         if rng.random_ratio(1, 10) {
             // Hold the lease until it expires.
-            sleep(ends.saturating_duration_since(Instant::now())).await;
+            sleep(valid_until.saturating_duration_since(Instant::now())).await;
             continue;
         }
+
         sleep(Duration::from_millis(rng.random_range(0..20))).await;
         if let Some(held) = &mut record.state().leases[index].held {
             held.until = held.until.min(record.now());
@@ -145,13 +151,15 @@ async fn work(
     }
 }
 
-async fn kill(nodes: &[Arc<Mutex<Redis>>], which: usize) {
-    let node = nodes[which].clone();
+async fn kill(nodes: &[Arc<Mutex<Redis>>], index: usize) {
+    let node = nodes[index].clone();
     spawn_blocking(move || node.lock().unwrap().kill()).await.unwrap();
 }
 
-async fn start(nodes: &[Arc<Mutex<Redis>>], which: usize) {
-    let (node, (done, is_done)) = (nodes[which].clone(), tokio::sync::oneshot::channel());
+async fn start(nodes: &[Arc<Mutex<Redis>>], index: usize) {
+    let node = nodes[index].clone();
+    let (done, is_done) = tokio::sync::oneshot::channel();
+
     // A server is killed when the thread that spawned it exits, so keep this thread alive.
     std::thread::spawn(move || {
         node.lock().unwrap().restart();
@@ -168,6 +176,7 @@ async fn start(nodes: &[Arc<Mutex<Redis>>], which: usize) {
 async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usize {
     let mut order: Vec<usize> = (0..NODES).collect();
     order.shuffle(rng);
+
     for node in &order[..2] {
         kill(nodes, *node).await;
     }
@@ -175,9 +184,11 @@ async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usiz
     for node in &order[..2] {
         start(nodes, *node).await;
     }
+
     sleep(THIRD_RESTART_DELAY).await;
     kill(nodes, order[2]).await;
     start(nodes, order[2]).await;
+
     // Wait until the quarantine has ended, plus a margin.
     sleep(MAX_TTL + Duration::from_millis(rng.random_range(200..500))).await;
     3
@@ -186,49 +197,59 @@ async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usiz
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow fault run"]
 async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
-    let (wanted, seed) = (wanted_restarts(), seed());
+    let wanted = wanted_restarts();
+    let seed = seed();
     let quarantine_off = std::env::var("MUTANT").is_ok_and(|mutant| mutant == "quarantine-ignored");
     println!(
         "RESTARTS_SEED={seed}, nodes that lost data {}",
         if quarantine_off { "vote at once" } else { "wait" }
     );
     let mut rng = StdRng::seed_from_u64(seed);
-    let cluster = Cluster::of((0..NODES).map(|_| Redis::start(&[])).collect());
-    let proxies = [Proxy::start(&cluster, &FLAGS).await, Proxy::start(&cluster, &FLAGS).await];
+
+    let cluster = Deployment::nodes(NODES).patient().flags(&TTL_FLAGS).bootstrap().await;
+    let proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
     let nodes: Vec<Arc<Mutex<Redis>>> =
         cluster.nodes.into_iter().map(|node| Arc::new(Mutex::new(node))).collect();
+
     let record = LeaseRecorder::default();
     let workers = Workers::start(&mut rng, &clients, &record);
     until("first grants", || async { (record.grants() > 20).then_some(()) }).await;
 
-    let (mut restarts, mut last_report) = (0, Instant::now());
-    let enough = |restarts| {
+    let mut restarts = 0;
+    let mut last_report = Instant::now();
+    let is_done = |restarts| {
         wanted.map_or(record.now() > Duration::from_secs(30), |wanted| restarts >= wanted)
     };
-    while !enough(restarts) {
+    while !is_done(restarts) {
         let before = record.grants();
         restarts += restart_majority(&nodes, &mut rng).await;
         until("grants to go on", || async { (record.grants() > before).then_some(()) }).await;
+
         if last_report.elapsed() > Duration::from_secs(10) {
             last_report = Instant::now();
-            let (grants, overlaps) = (record.grants(), record.overlaps());
+            let grants = record.grants();
+            let overlaps = record.overlaps();
             println!(
                 "{} s: {restarts} restarts, {grants} grants, {overlaps} overlaps",
                 record.now().as_secs()
             );
         }
     }
+
     workers.stop().await;
-    let (grants, overlaps) = (record.grants(), record.overlaps());
+    let grants = record.grants();
+    let overlaps = record.overlaps();
     println!(
         "{restarts} restarts in {} s, {grants} grants, {overlaps} overlaps",
         record.now().as_secs()
     );
-    let least = if wanted.is_some() { 40 } else { 10 };
-    assert!(restarts >= 6 && grants >= least * restarts, "too little happened");
+
+    let min_grants_per_restart = if wanted.is_some() { 40 } else { 10 };
+    assert!(restarts >= 6, "too few restarts");
+    assert!(grants >= min_grants_per_restart * restarts, "too few grants");
     if quarantine_off {
-        assert!(overlaps > 0, "the wait was of no use");
+        assert!(overlaps > 0, "no leases overlapped without the quarantine");
     } else {
         assert_eq!(overlaps, 0);
     }

@@ -4,9 +4,9 @@
 use super::*;
 use crate::support::{TEST_TIMEOUT, until_within};
 
-fn number(name: &str, otherwise: usize) -> usize {
+fn env_number(name: &str, default: usize) -> usize {
     let text = std::env::var(name).ok().filter(|text| !text.is_empty());
-    text.map_or(otherwise, |text| {
+    text.map_or(default, |text| {
         text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number"))
     })
 }
@@ -34,13 +34,14 @@ struct CycleLatencies {
 
 fn format_percentiles(times: &mut [Duration]) -> String {
     times.sort_unstable();
-    let at = |part: f64| {
+    let at = |quantile: f64| {
         times
-            .get((times.len() as f64 * part) as usize)
+            .get((times.len() as f64 * quantile) as usize)
             .or(times.last())
             .copied()
             .unwrap_or_default()
     };
+
     format!(
         "median {:.1?}, 99 % {:.1?}, longest {:.1?}, of {}",
         at(0.5),
@@ -56,73 +57,80 @@ async fn time_cycles(
     is_resyncing: Arc<AtomicBool>,
     stopping: Arc<AtomicBool>,
 ) -> CycleLatencies {
-    let mut pairs = CycleLatencies::default();
+    let mut latencies = CycleLatencies::default();
     for number in 0_u64.. {
         if stopping.load(Ordering::Relaxed) {
             break;
         }
-        let (began, seating) = (Instant::now(), is_resyncing.load(Ordering::Relaxed));
+
+        let began = Instant::now();
+        let during_resync = is_resyncing.load(Ordering::Relaxed);
         let request = proto::AcquireRequest { name: format!("own/{number}"), ..Default::default() };
         if let Ok(Some(Outcome::Granted(grant))) =
-            client.acquire(request).await.map(|answer| answer.into_inner().outcome)
+            client.acquire(request).await.map(|response| response.into_inner().outcome)
         {
             let _ = client
                 .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
                 .await;
-            let times = if seating { &mut pairs.during_resync } else { &mut pairs.quiet };
+            let times =
+                if during_resync { &mut latencies.during_resync } else { &mut latencies.quiet };
             times.push(began.elapsed());
         }
         sleep(Duration::from_millis(1)).await;
     }
-    pairs
+    latencies
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow fault run"]
 async fn restarted_node_is_resynced_and_votes_again() {
-    let (wanted, locks) = (number("RESTARTS", 5), number("LOCKS", 2_000));
-    let cluster = Cluster::of((0..NODES).map(|_| Redis::start(&[])).collect());
+    let wanted = env_number("RESTARTS", 5);
+    let locks = env_number("LOCKS", 2_000);
+
     // The default `max_ttl` keeps a quarantine from ending before a slow resync.
     let flags = ["--limits-default-ttl", "2s"];
-    let proxies = [
-        Proxy::start_all_voting(&cluster, &flags).await,
-        Proxy::start_all_voting(&cluster, &flags).await,
-    ];
+    let cluster = Deployment::nodes(NODES).patient().flags(&flags).bootstrap().await;
+    let proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
     cluster.nodes.iter().for_each(|node| seed_library_locks(node, locks));
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
     let nodes: Vec<Arc<Mutex<Redis>>> =
         cluster.nodes.into_iter().map(|node| Arc::new(Mutex::new(node))).collect();
+
     let record = LeaseRecorder::default();
     let workers = Workers::start(&mut StdRng::seed_from_u64(rand::random()), &clients, &record);
     let is_resyncing = Arc::new(AtomicBool::new(false));
-    let timed = tokio::spawn(time_cycles(
+    let timer = tokio::spawn(time_cycles(
         clients[0].clone(),
         is_resyncing.clone(),
         workers.stopping.clone(),
     ));
     until("first grants", || async { (record.grants() > 20).then_some(()) }).await;
 
-    let (mut times, mut last_report) = (Vec::new(), Instant::now());
+    let mut times = Vec::new();
+    let mut last_report = Instant::now();
     for restart in 0..wanted {
-        let (which, before) = (restart % NODES, record.grants());
-        kill(&nodes, which).await;
+        let index = restart % NODES;
+        let before = record.grants();
+        kill(&nodes, index).await;
         is_resyncing.store(true, Ordering::Relaxed);
-        start(&nodes, which).await;
+        start(&nodes, index).await;
+
         let began = Instant::now();
         let restarts = u64::try_from(restart / NODES + 1).unwrap();
         for proxy in &proxies {
             // Allow extra time for each lock that must be copied.
             let timeout = TEST_TIMEOUT + Duration::from_millis(locks as u64);
-            until_within(timeout, "it to vote again", || async {
-                let all = proxy.nodes().await;
-                (all.nodes[which].restarts == restarts && all.voting as usize == NODES)
+            until_within(timeout, "the node to vote again", || async {
+                let status = proxy.nodes().await;
+                (status.nodes[index].restarts == restarts && status.voting as usize == NODES)
                     .then_some(())
             })
             .await;
         }
         times.push(began.elapsed());
         is_resyncing.store(false, Ordering::Relaxed);
-        let held = nodes[which].lock().unwrap().cli(&[
+
+        let held = nodes[index].lock().unwrap().cli(&[
             "EVAL",
             "return #redis.call('KEYS', 'lock:held/*')",
             "0",
@@ -132,6 +140,7 @@ async fn restarted_node_is_resynced_and_votes_again() {
             locks.to_string(),
             "the node votes, but the resync did not copy every lock"
         );
+
         until("grants to go on", || async { (record.grants() > before).then_some(()) }).await;
         if last_report.elapsed() > Duration::from_secs(10) {
             last_report = Instant::now();
@@ -143,16 +152,18 @@ async fn restarted_node_is_resynced_and_votes_again() {
             );
         }
     }
+
     workers.stop().await;
-    let mut pairs = timed.await.unwrap();
+    let mut latencies = timer.await.unwrap();
     println!(
         "{locks} locks held, {wanted} restarts, {} grants, {} overlaps",
         record.grants(),
         record.overlaps()
     );
     println!("the node votes again after: {}", format_percentiles(&mut times));
-    println!("cycles while all nodes vote: {}", format_percentiles(&mut pairs.quiet));
-    println!("cycles during a resync: {}", format_percentiles(&mut pairs.during_resync));
+    println!("cycles while all nodes vote: {}", format_percentiles(&mut latencies.quiet));
+    println!("cycles during a resync: {}", format_percentiles(&mut latencies.during_resync));
+
     assert_eq!(record.overlaps(), 0);
-    assert!(record.grants() >= 40 * wanted, "too little happened");
+    assert!(record.grants() >= 40 * wanted, "too few grants");
 }

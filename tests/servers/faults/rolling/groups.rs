@@ -1,8 +1,7 @@
 //! Migrates prefixes between two groups and back for `DURATION`. Each migration also replaces a
 //! node with an empty server and restarts a proxy.
 //!
-//! One group uses a designated counter and the other a quorum counter. The proxies run one, two and
-//! three threads.
+//! Both groups use the quorum counter. The proxies run one, two and three threads.
 
 use std::time::Duration;
 
@@ -51,40 +50,47 @@ impl RollingDeployment {
 async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
     let duration = std::env::var("DURATION")
         .map_or(Duration::ZERO, |text| humantime::parse_duration(&text).unwrap());
-    let cluster = Cluster::of((0..2 * NODES).map(|_| Redis::start(&[])).collect());
-    let names = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let urls: Vec<String> = names.iter().map(FaultGate::url).collect();
+
+    // The first half of the nodes is the default group, and the second half is `eu`.
+    let cluster = Deployment::nodes(2 * NODES).patient().flags(&SHORT_TTL).without_bootstrap();
+    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
+    let urls: Vec<String> = gates.iter().map(FaultGate::url).collect();
     let file = group_file("", &urls[NODES..], "fencing.counter = \"quorum\"");
+    let builder = cluster.proxy().urls(&urls[..NODES]).config_file(file.path());
+    builder.bootstrap().await;
+
     let mut proxies = Vec::new();
     for threads in ["1", "2", "3"] {
-        let flags = [
-            &SHORT_TTL[..],
-            &["--config", file.path().to_str().unwrap(), "--threads", threads],
-        ]
-        .concat();
-        proxies.push(Proxy::start_without_counter_server(&urls[..NODES], &flags).await);
+        proxies.push(builder.clone().flags(&["--threads", threads]).start().await);
     }
-    let mut world = RollingDeployment { cluster, proxies, record: CycleRecorder::default() };
-    world.wait_until_healthy().await;
-    let load = SteadyLoad::start(&world.proxies, &world.record, 100).await;
-    let (started, mut moves) = (Instant::now(), 0);
-    while moves < 2 || started.elapsed() < duration {
-        let (prefix, to) =
-            (PREFIXES[moves % PREFIXES.len()], ["eu", "default"][moves / PREFIXES.len() % 2]);
-        world.start_migration(moves % PROXIES, prefix, to).await;
+    let mut deployment = RollingDeployment::new(cluster, proxies).await;
+    let load = SteadyLoad::start(&deployment.proxies, &deployment.record, 100).await;
+
+    let started = Instant::now();
+    let mut migrations = 0;
+    while migrations < 2 || started.elapsed() < duration {
+        let prefix = PREFIXES[migrations % PREFIXES.len()];
+        let to = ["eu", "default"][migrations / PREFIXES.len() % 2];
+        deployment.start_migration(migrations % PROXIES, prefix, to).await;
+
         // A stride of 7 alternates between the groups and eventually reaches every node.
-        let (began, index, next) = (Instant::now(), 7 * moves % names.len(), Redis::start(&[]));
-        names[index].redirect_to(next.port);
-        world.wait_until_connected_to(&next).await;
-        let _lives_on = std::mem::replace(&mut world.cluster.nodes[index], next);
-        world.finish_restart(format!("node {} replaced", index + 1), began).await;
-        world.restart_proxy(moves / 2 % PROXIES).await;
-        world.wait_for_migration(prefix, to).await;
+        let began = Instant::now();
+        let index = 7 * migrations % gates.len();
+        let replacement = Redis::start(&[]);
+        gates[index].redirect_to(replacement.port);
+        deployment.wait_until_connected_to(&replacement).await;
+        let _old_server = std::mem::replace(&mut deployment.cluster.nodes[index], replacement);
+        deployment.finish_restart(format!("node {} replaced", index + 1), began).await;
+
+        deployment.restart_proxy(migrations / 2 % PROXIES).await;
+        deployment.wait_for_migration(prefix, to).await;
         load.assert_leases_held().await;
-        moves += 1;
-        println!("move {moves}, after {} s: {prefix} is in {to}", started.elapsed().as_secs());
+
+        migrations += 1;
+        println!("move {migrations}, after {} s: {prefix} is in {to}", started.elapsed().as_secs());
     }
+
     load.end().await;
-    world.cluster.wait_for_no_keys().await;
-    world.assert_no_violations(2 * moves);
+    deployment.cluster.wait_for_no_keys().await;
+    deployment.assert_no_violations(2 * migrations);
 }

@@ -12,6 +12,7 @@ use redlockd::proto::{
     revoke_response,
 };
 
+use super::upgrade::{QUORUM_COUNTER, empty_cluster};
 use crate::api::session::client::RawSession;
 use crate::support::*;
 
@@ -46,9 +47,12 @@ fn lock_types(tag: &str) -> Vec<LockType> {
     let [plain, retryable, shared, first, second, third, fourth] =
         ["plain", "retryable", "shared", "first", "second", "third", "fourth"]
             .map(|name| format!("{tag}/{name}"));
-    let (path, root, below) =
-        (format!("//{tag}-path/a/b"), format!("//{tag}-tree/a"), format!("//{tag}-tree/a/b"));
-    let (all, shared_mode) = (LockMode::All.into(), LockMode::Shared.into());
+    let path = format!("//{tag}-path/a/b");
+    let root = format!("//{tag}-tree/a");
+    let below = format!("//{tag}-tree/a/b");
+    let all = LockMode::All.into();
+    let shared_mode = LockMode::Shared.into();
+
     vec![
         lock(exclusive(&plain), &[&plain]),
         lock(
@@ -84,9 +88,8 @@ struct MixedVersions {
 
 impl MixedVersions {
     async fn start() -> Self {
-        let cluster = Cluster::start(3);
-        let old = start_old(&cluster).await;
-        let new = Proxy::start_all_voting(&cluster, &[]).await;
+        let Deployment { cluster, proxy: old } = start_old().await;
+        let new = cluster.proxy().start().await;
         Self { cluster, old, new }
     }
 
@@ -95,7 +98,7 @@ impl MixedVersions {
         [("old-to-new", &self.old, &self.new), ("new-to-old", &self.new, &self.old)]
     }
 
-    async fn settle(&self) {
+    async fn wait_until_idle(&self) {
         self.old.idle().await;
         self.new.idle().await;
     }
@@ -109,12 +112,14 @@ impl MixedVersions {
         } else {
             None
         };
+
         let lease = granted(&mut client, lock.request.clone()).await;
         if let Some(first_slot) = first_slot {
             lock.blocks = vec![format!("{}#{}", lock.request.name, lease.slot)];
             release(&mut client, &first_slot.lock_id).await;
         }
-        self.settle().await;
+
+        self.wait_until_idle().await;
         lease.lock_id
     }
 
@@ -143,14 +148,15 @@ impl MixedVersions {
     }
 }
 
-async fn start_old(cluster: &Cluster) -> Proxy {
-    let old = Proxy::start_version(&old_version::program(), cluster).await;
-    old.ready().await;
-    until("every node to vote", || async {
-        (old.nodes().await.voting as usize == cluster.nodes.len()).then_some(())
-    })
-    .await;
-    old
+/// Starts three nodes and a proxy of the old version, which writes their first records.
+async fn start_old() -> Deployment {
+    let cluster = empty_cluster(Deployment::nodes(3));
+    let builder = cluster.proxy().program(&old_version::program()).flags(&QUORUM_COUNTER);
+
+    let proxy = builder.spawn().await;
+    proxy.ready().await;
+    proxy.wait_for_voting(3).await;
+    Deployment { proxy, cluster }
 }
 
 /// Applies `change` through `proxy`. Returns the lock ID afterwards, and the session that must stay
@@ -182,7 +188,7 @@ async fn apply(change: Change, proxy: &Proxy, lock_id: String) -> (String, Optio
 /// Grants each lock type at `granting` and changes it at `changing`. Then renews, checks and
 /// releases it at `serving`.
 async fn serve_every_type(
-    world: &MixedVersions,
+    versions: &MixedVersions,
     tag: &str,
     change: Change,
     [granting, changing, serving]: [&Proxy; 3],
@@ -193,19 +199,23 @@ async fn serve_every_type(
         if is_downgrade && (lock.request.subtree || lock.request.mode() == LockMode::Shared) {
             continue;
         }
+
         let case = format!("{change:?} {}", lock.request.name);
-        let (lock_id, _session) =
-            apply(change, changing, world.grant(granting, &mut lock).await).await;
+        let lock_id = versions.grant(granting, &mut lock).await;
+        let (lock_id, _session) = apply(change, changing, lock_id).await;
+
         let renewal = renew(&mut client, &lock_id, seconds(RENEWED_TTL)).await;
         assert!(matches!(renewal, Renewed::Renewed(_)), "{case}: {renewal:?}");
+
         // A renewal returns after a quorum. A check that reaches the third node before the renewal
         // does reports that node's shorter validity.
-        world.settle().await;
+        versions.wait_until_idle().await;
         for proxy in [serving, granting] {
             let checked = check(&mut proxy.client().await, &lock_id).await;
             let is_extended = matches!(&checked, Checked::Held(held) if std_duration(held.validity).as_secs() > TTL);
             assert!(is_extended, "{case}: {checked:?}");
         }
+
         if is_downgrade {
             let state = get(&mut client, &lock.blocks[0]).await.state;
             assert!(
@@ -213,9 +223,10 @@ async fn serve_every_type(
                 "{case}: {state:?}"
             );
         }
-        world.assert_blocked(&lock).await;
+
+        versions.assert_blocked(&lock).await;
         assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released, "{case}");
-        world.assert_free(&lock, &lock_id).await;
+        versions.assert_free(&lock, &lock_id).await;
     }
 }
 
@@ -233,13 +244,19 @@ async fn leases_of_every_type_renew_and_release_at_the_other_version() {
     if is_skipped() {
         return;
     }
-    let world = MixedVersions::start().await;
-    for (tag, from, to) in world.directions() {
-        serve_every_type(&world, tag, Change::None, [from, from, to]).await;
+
+    let versions = MixedVersions::start().await;
+    for (tag, from, to) in versions.directions() {
+        serve_every_type(&versions, tag, Change::None, [from, from, to]).await;
         for change in [Change::Downgrade, Change::Adopt] {
-            serve_every_type(&world, &format!("{tag}-{change:?}-before"), change, [from, from, to])
-                .await;
-            serve_every_type(&world, &format!("{tag}-{change:?}-after"), change, [from, to, to])
+            serve_every_type(
+                &versions,
+                &format!("{tag}-{change:?}-before"),
+                change,
+                [from, from, to],
+            )
+            .await;
+            serve_every_type(&versions, &format!("{tag}-{change:?}-after"), change, [from, to, to])
                 .await;
         }
     }
@@ -251,11 +268,13 @@ async fn revoked_leases_are_released_at_the_other_version() {
     if is_skipped() {
         return;
     }
-    let world = MixedVersions::start().await;
-    for (tag, from, to) in world.directions() {
+
+    let versions = MixedVersions::start().await;
+    for (tag, from, to) in versions.directions() {
         for (order, revoking, releasing) in [("a", from, to), ("b", to, to), ("c", to, from)] {
             for mut lock in lock_types(&format!("{tag}-{order}")) {
-                let lock_id = world.grant(from, &mut lock).await;
+                let lock_id = versions.grant(from, &mut lock).await;
+
                 let request = RevokeRequest {
                     name: lock.blocks[0].clone(),
                     reason: "test".to_owned(),
@@ -270,7 +289,7 @@ async fn revoked_leases_are_released_at_the_other_version() {
                     matches!(revoked.outcome, Some(revoke_response::Outcome::Ending(_))),
                     "{revoked:?}"
                 );
-                world.settle().await;
+                versions.wait_until_idle().await;
 
                 let mut client = releasing.client().await;
                 let renewal = renew(&mut client, &lock_id, seconds(TTL)).await;
@@ -279,14 +298,15 @@ async fn revoked_leases_are_released_at_the_other_version() {
                     "{}: {renewal:?}",
                     lock.request.name
                 );
-                world.assert_blocked(&lock).await;
+                versions.assert_blocked(&lock).await;
+
                 assert_eq!(
                     release(&mut client, &lock_id).await,
                     ReleaseOutcome::Released,
                     "{}",
                     lock.request.name
                 );
-                world.assert_free(&lock, &lock_id).await;
+                versions.assert_free(&lock, &lock_id).await;
             }
         }
     }
@@ -299,22 +319,22 @@ async fn a_minimum_hold_applies_at_both_versions() {
     if is_skipped() {
         return;
     }
-    let world = MixedVersions::start().await;
-    for (tag, from, to) in world.directions() {
+
+    let versions = MixedVersions::start().await;
+    for (tag, from, to) in versions.directions() {
         let allows_hold = |lock: &LockType| lock.request.mode() == LockMode::Unspecified;
         for mut lock in lock_types(tag).into_iter().filter(allows_hold) {
-            let lock_id = world.grant(from, &mut lock).await;
+            let lock_id = versions.grant(from, &mut lock).await;
             let request =
                 ReleaseRequest { lock_id: lock_id.clone(), keep_for: KEEP_FOR.try_into().ok() };
             let sent = std::time::Instant::now();
-            assert_eq!(
-                to.client().await.release(request).await.unwrap().into_inner().outcome(),
-                ReleaseOutcome::Released
-            );
+            let released = to.client().await.release(request).await.unwrap().into_inner();
+            assert_eq!(released.outcome(), ReleaseOutcome::Released);
 
             let mut client = from.client().await;
             let renewal = renew(&mut client, &lock_id, seconds(TTL)).await;
             assert!(matches!(renewal, Renewed::Lost(_)), "{}: {renewal:?}", lock.request.name);
+
             // The wait is shorter than the TTL, so a grant proves that the release took effect.
             let next = granted(
                 &mut client,
@@ -327,8 +347,9 @@ async fn a_minimum_hold_applies_at_both_versions() {
                 lock.blocks[0],
                 sent.elapsed()
             );
+
             release(&mut client, &next.lock_id).await;
-            world.assert_free(&lock, &lock_id).await;
+            versions.assert_free(&lock, &lock_id).await;
         }
     }
 }
@@ -339,38 +360,43 @@ async fn a_long_hold_survives_the_upgrade() {
     if !old_version::has_holds() {
         return println!("skipped: the old version has no long holds");
     }
-    let mut world = MixedVersions::start().await;
-    for (tag, from, to) in world.directions() {
+
+    let mut versions = MixedVersions::start().await;
+    for (tag, from, to) in versions.directions() {
         assert_eq!(
             run(from, &["hold", tag, "--for", "4h", "-w", "1m", "--reason", "freeze"]).code,
             0
         );
-        assert_eq!(run(&world.new, &["hold", tag, "--for", "9h", "--replace"]).code, 0);
+        assert_eq!(run(&versions.new, &["hold", tag, "--for", "9h", "--replace"]).code, 0);
         assert_contains(&run(to, &["get", tag]).stdout, &["for another 9h", "reason: freeze"]);
     }
     assert_eq!(
-        run(&world.old, &["hold", "untouched", "--for", "9h", "--reason", "freeze"]).code,
+        run(&versions.old, &["hold", "untouched", "--for", "9h", "--reason", "freeze"]).code,
         0
     );
-    world.old.process.kill();
-    for node in &mut world.cluster.nodes {
+
+    versions.old.process.kill();
+    for node in &mut versions.cluster.nodes {
         node.restart_empty();
         until("the node to store the hold", || async {
             node.pttl("untouched").filter(|ms| *ms > 0)
         })
         .await;
-        until("the node to vote", || async { (world.new.nodes().await.voting == 3).then_some(()) })
-            .await;
+        versions.new.wait_for_voting(3).await;
         until("the reason", || async {
             (node.cli(&["KEYS", "redlockd:about:*"]).lines().count() == 3).then_some(())
         })
         .await;
     }
+
     for name in ["old-to-new", "new-to-old", "untouched"] {
-        assert_contains(&run(&world.new, &["list", name]).stdout, &["hold until 20", ": freeze"]);
-        assert_eq!(run(&world.new, &["unhold", name]).code, 0);
+        assert_contains(
+            &run(&versions.new, &["list", name]).stdout,
+            &["hold until 20", ": freeze"],
+        );
+        assert_eq!(run(&versions.new, &["unhold", name]).code, 0);
     }
-    world.cluster.wait_for_no_keys().await;
+    versions.cluster.wait_for_no_keys().await;
 }
 
 /// Returns how often a node has run each command, including calls from scripts.
@@ -400,6 +426,7 @@ async fn commands_per_cycle(
         proxy.idle().await;
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
         proxy.idle().await;
+
         let mut counts = command_counts(node);
         counts.iter_mut().for_each(|(command, count)| {
             *count -= before.get(command).copied().unwrap_or_default()
@@ -409,6 +436,7 @@ async fn commands_per_cycle(
         counts.retain(|_, count| *count > 0);
         cycles.push(counts);
     }
+
     let complete = cycles
         .into_iter()
         .filter(|counts| counts.contains_key("set") && counts.contains_key("del"));
@@ -423,17 +451,19 @@ async fn an_uncontended_cycle_needs_no_more_commands_than_before() {
     if is_skipped() {
         return;
     }
+
     // Separate clusters keep one proxy's periodic commands out of the other's counts.
-    let (old_cluster, new_cluster) = (Cluster::start(3), Cluster::start(3));
-    let (old, new) =
-        (start_old(&old_cluster).await, Proxy::start_all_voting(&new_cluster, &[]).await);
+    let old = start_old().await;
+    let new = Deployment::nodes(3).patient().start().await;
+
     for request in [
         exclusive("plain"),
         AcquireRequest { request_id: vec![7; 16].into(), ..exclusive("retryable") },
     ] {
-        let before = commands_per_cycle(&old_cluster.nodes[0], &old, &request).await;
-        let now = commands_per_cycle(&new_cluster.nodes[0], &new, &request).await;
+        let before = commands_per_cycle(&old.cluster.nodes[0], &old.proxy, &request).await;
+        let now = commands_per_cycle(&new.cluster.nodes[0], &new.proxy, &request).await;
         println!("{}: commands per cycle: old {before:?}, new {now:?}", request.name);
+
         // The check for data loss runs at most every 20 ms, so a slow cycle can include one.
         let total = |counts: &BTreeMap<String, u64>| {
             counts.values().sum::<u64>() - counts.get("info").map_or(0, |count| *count.min(&2))

@@ -20,9 +20,9 @@ const MAX_BACKLOG: Duration = Duration::from_millis(500);
 /// Number of clients: two per proxy, so that every proxy has sessions when it is restarted.
 const CLIENTS: usize = 6;
 
-/// Contention settings: one cycle in `HOT.0` uses one of `HOT.1` hot locks, so that some clients
-/// must wait.
-const HOT: (u32, usize) = (20, 3);
+/// One cycle in this many uses a hot lock, so that some clients must wait.
+const HOT_CYCLE_RATIO: u32 = 20;
+const HOT_NAMES: usize = 3;
 const NAMES: usize = 400;
 
 /// Number of leases that each client holds for the whole run.
@@ -46,8 +46,8 @@ struct HeldLease {
     /// The lock ID at the grant. It changes when another proxy adopts the lease.
     lock_id: LockId,
     sent: Instant,
-    got: Instant,
-    by: usize,
+    granted_at: Instant,
+    holder: usize,
 }
 
 impl SteadyLoad {
@@ -61,20 +61,23 @@ impl SteadyLoad {
                 Client::builder(urls).owner(format!("client {number}")).connect().await.unwrap(),
             );
         }
+
         let mut held = Vec::new();
-        for (by, client) in clients.iter().enumerate() {
+        for (holder, client) in clients.iter().enumerate() {
             for number in 0..LONG_LEASES_PER_CLIENT {
                 let sent = Instant::now();
-                let lease = client.lock(format!("leader/{by}/{number}")).acquire().await.unwrap();
+                let lease =
+                    client.lock(format!("leader/{holder}/{number}")).acquire().await.unwrap();
                 held.push(HeldLease {
                     lock_id: lease.lock_id(),
                     lease,
                     sent,
-                    got: Instant::now(),
-                    by,
+                    granted_at: Instant::now(),
+                    holder,
                 });
             }
         }
+
         let stopping = Arc::new(AtomicBool::new(false));
         let pace = tokio::spawn(keep_pace(pace, clients.clone(), record.clone(), stopping.clone()));
         Self { clients, record: record.clone(), held, stopping, pace }
@@ -83,12 +86,12 @@ impl SteadyLoad {
     /// Asserts that one long-held lease per client is still valid and that another client cannot
     /// acquire it.
     pub async fn assert_leases_held(&self) {
-        for HeldLease { lease, by, .. } in self.held.iter().step_by(LONG_LEASES_PER_CLIENT) {
+        for HeldLease { lease, holder, .. } in self.held.iter().step_by(LONG_LEASES_PER_CLIENT) {
             assert!(lease.is_valid(), "{} is lost", lease.name());
-            let other = &self.clients[(by + 1) % CLIENTS];
+            let other = &self.clients[(holder + 1) % CLIENTS];
             match other.lock(lease.name()).acquire().await {
                 Err(AcquireError::Contended(_)) => {}
-                got => panic!("{} is held, and somebody else got: {got:?}", lease.name()),
+                result => panic!("{} is held, but another client got {result:?}", lease.name()),
             }
         }
     }
@@ -113,10 +116,12 @@ impl SteadyLoad {
             (self.record.state().waits() > 0).then_some(())
         })
         .await;
+
         self.stopping.store(true, Ordering::Relaxed);
         self.pace.await.unwrap();
-        for HeldLease { lease, sent, got, by, .. } in self.held {
-            let id = record_lease(&self.record, by, &lease, sent, got);
+
+        for HeldLease { lease, sent, granted_at, holder, .. } in self.held {
+            let id = record_lease(&self.record, holder, &lease, sent, granted_at);
             release_and_record(&self.record, id, lease).await;
         }
         for client in self.clients {
@@ -132,46 +137,50 @@ async fn keep_pace(
     stopping: Arc<AtomicBool>,
 ) {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / pace);
-    let mut pairs = JoinSet::new();
+    let mut cycles = JoinSet::new();
     while !stopping.load(Ordering::Relaxed) {
         // The interval catches up on missed ticks.
         let due = ticks.tick().await.into_std();
-        while let Some(ended) = pairs.try_join_next() {
+        while let Some(ended) = cycles.try_join_next() {
             ended.unwrap();
         }
+
         record.state().due += 1;
-        if ticks.period() * pairs.len() as u32 >= MAX_BACKLOG {
+        if ticks.period() * cycles.len() as u32 >= MAX_BACKLOG {
             continue;
         }
-        let by = rand::random_range(0..clients.len());
-        pairs.spawn(run_cycle(clients[by].clone(), by, record.clone(), due));
+
+        let holder = rand::random_range(0..clients.len());
+        cycles.spawn(run_cycle(clients[holder].clone(), holder, record.clone(), due));
     }
-    pairs.join_all().await;
+    cycles.join_all().await;
 }
 
 fn random_name() -> String {
-    match rand::random_ratio(1, HOT.0) {
-        true => format!("hot/{}", rand::random_range(0..HOT.1)),
+    match rand::random_ratio(1, HOT_CYCLE_RATIO) {
+        true => format!("hot/{}", rand::random_range(0..HOT_NAMES)),
         false => format!("job/{}", rand::random_range(0..NAMES)),
     }
 }
 
 /// Acquires a lock, holds it briefly and releases it, recording each step.
-async fn run_cycle(client: Client, by: usize, record: CycleRecorder, due: Instant) {
+async fn run_cycle(client: Client, holder: usize, record: CycleRecorder, due: Instant) {
     let name = random_name();
     let sent = Instant::now();
-    let got = client.lock(&name).wait(TEST_TIMEOUT).acquire().await;
+    let result = client.lock(&name).wait(TEST_TIMEOUT).acquire().await;
     let answered = Instant::now();
-    record_call(&record, format!("client {by}: acquire {name}"), sent, answered, TEST_TIMEOUT);
-    let lease = match got {
+    record_call(&record, format!("client {holder}: acquire {name}"), sent, answered, TEST_TIMEOUT);
+
+    let lease = match result {
         Ok(lease) => lease,
-        Err(error) => return record.fail(format!("client {by}: acquire {name}: {error}")),
+        Err(error) => return record.fail(format!("client {holder}: acquire {name}: {error}")),
     };
-    let id = record_lease(&record, by, &lease, sent, answered);
+    let id = record_lease(&record, holder, &lease, sent, answered);
+
     tokio::time::sleep(Duration::from_millis(rand::random_range(0..MAX_HOLD_MS))).await;
     if release_and_record(&record, id, lease).await {
         let ended = record.now();
-        record.state().pairs.push((record.at(due), ended));
+        record.state().cycles.push((record.at(due), ended));
     }
 }
 
@@ -182,7 +191,8 @@ fn record_call(
     answered: Instant,
     wait: Duration,
 ) {
-    let (sent, answered) = (record.at(sent), record.at(answered));
+    let sent = record.at(sent);
+    let answered = record.at(answered);
     record.state().history.calls.push(Call {
         what,
         sent,
@@ -194,22 +204,24 @@ fn record_call(
 /// Records a grant with its current validity, which renewals may later extend.
 fn record_lease(
     record: &CycleRecorder,
-    by: usize,
+    holder: usize,
     lease: &Lease,
     sent: Instant,
-    got: Instant,
+    granted_at: Instant,
 ) -> LeaseId {
-    let (not_before, granted_by) = (record.at(sent), record.at(got));
+    let not_before = record.at(sent);
+    let granted_by = record.at(granted_at);
     let held = HeldInterval { from: granted_by, until: record.at(lease.valid_until().into_std()) };
     let lease = history::Lease {
         shared: false,
         name: lease.name().to_owned(),
-        client: format!("client {by}"),
+        client: format!("client {holder}"),
         token: lease.token().map(|token| token.get()),
         not_before,
         granted_by,
         held: Some(held),
     };
+
     let leases = &mut record.state().history.leases;
     leases.push(lease);
     leases.len() - 1
@@ -218,16 +230,19 @@ fn record_lease(
 /// Releases a lease and records the result. Returns whether the lease was still valid and the
 /// release freed the lock.
 async fn release_and_record(record: &CycleRecorder, id: LeaseId, lease: Lease) -> bool {
-    let (was_valid, name) = (lease.is_valid(), lease.name().to_owned());
+    let was_valid = lease.is_valid();
+    let name = lease.name().to_owned();
     let sent = Instant::now();
     let until = record.at(lease.valid_until().into_std().min(sent));
     if let Some(held) = &mut record.state().history.leases[id].held {
         held.until = until;
     }
+
     if !was_valid {
         record.fail(format!("{name} was lost while it was held"));
         return false;
     }
+
     let released = lease.release().await;
     record_call(record, format!("release {name}"), sent, Instant::now(), Duration::ZERO);
     if released == Ok(Released::NotHeld) {

@@ -17,7 +17,7 @@ use std::time::Instant;
 
 use crate::oracle::history::Fault;
 use crate::oracle::{Assumptions, check_history};
-use crate::support::{Cluster, Proxy, Redis, until};
+use crate::support::{Cluster, Deployment, Proxy, Redis, until};
 use load::SteadyLoad;
 use nix::sys::signal::Signal;
 use recorder::CycleRecorder;
@@ -55,33 +55,31 @@ struct RollingDeployment {
 impl RollingDeployment {
     async fn start(counter: CounterType) -> Self {
         let nodes = (0..NODES).map(|_| Redis::start(&ALWAYS_FSYNC)).collect();
-        let cluster = Cluster { nodes, counter_server: Some(Redis::start(&ALWAYS_FSYNC)) };
+        let builder = Deployment::on(nodes).patient();
+        let cluster = match counter {
+            CounterType::Designated => builder.counter_server().bootstrap().await,
+            CounterType::Quorum => builder.bootstrap().await,
+        };
+
         let mut proxies = Vec::new();
         for _ in 0..PROXIES {
-            proxies.push(match counter {
-                CounterType::Designated => Proxy::start(&cluster, &[]).await,
-                CounterType::Quorum => {
-                    Proxy::start_without_counter_server(
-                        &cluster.urls(),
-                        &["--fencing-counter", "quorum"],
-                    )
-                    .await
-                }
-            });
+            proxies.push(cluster.proxy().start().await);
         }
-        let world = Self { cluster, proxies, record: CycleRecorder::default() };
-        world.wait_until_healthy().await;
-        world
+        Self::new(cluster, proxies).await
+    }
+
+    /// Starts the record, and waits until the running proxies are healthy.
+    async fn new(cluster: Cluster, proxies: Vec<Proxy>) -> Self {
+        let deployment = Self { cluster, proxies, record: CycleRecorder::default() };
+        deployment.wait_until_healthy().await;
+        deployment
     }
 
     /// Waits until every proxy is ready and reports that all nodes can vote.
     async fn wait_until_healthy(&self) {
         for proxy in &self.proxies {
             proxy.ready().await;
-            until("every node to vote", || async {
-                (proxy.nodes().await.voting as usize == NODES).then_some(())
-            })
-            .await;
+            proxy.wait_for_voting(NODES as u32).await;
         }
     }
 
@@ -98,9 +96,9 @@ impl RollingDeployment {
 
     /// Waits until `CYCLES_PER_PHASE` cycles have both started and finished after `since`.
     async fn wait_for_cycles(&self, since: Instant) {
-        let what = format!("{CYCLES_PER_PHASE} pairs in full");
+        let what = format!("{CYCLES_PER_PHASE} complete cycles");
         until(&what, || async {
-            (self.record.pairs_since(since) >= CYCLES_PER_PHASE).then_some(())
+            (self.record.cycles_since(since) >= CYCLES_PER_PHASE).then_some(())
         })
         .await;
     }
@@ -108,13 +106,10 @@ impl RollingDeployment {
     async fn restart_proxy(&mut self, index: usize) {
         let began = Instant::now();
         self.proxies[index].process.signal(Signal::SIGTERM);
-        assert_eq!(
-            self.proxies[index].process.wait_for_exit().await.code(),
-            Some(0),
-            "{}",
-            self.proxies[index].log()
-        );
+        let status = self.proxies[index].process.wait_for_exit().await;
+        assert_eq!(status.code(), Some(0), "{}", self.proxies[index].log());
         self.wait_for_cycles(Instant::now()).await;
+
         self.proxies[index].restart().await;
         self.finish_restart(format!("proxy {} restarted", index + 1), began).await;
     }
@@ -123,6 +118,7 @@ impl RollingDeployment {
         let began = Instant::now();
         self.cluster.nodes[index].shut_down().await;
         self.wait_for_cycles(Instant::now()).await;
+
         self.cluster.nodes[index].restart();
         self.finish_restart(format!("node {} restarted", index + 1), began).await;
     }
@@ -138,29 +134,36 @@ impl RollingDeployment {
             record.failures.len(),
             record.failures
         );
-        let found = check_history(&record.history, Assumptions::Hold);
-        assert!(found.is_empty(), "{} promises broken: {found:#?}", found.len());
+
+        let violations = check_history(&record.history, Assumptions::Hold);
+        assert!(violations.is_empty(), "{} violations: {violations:#?}", violations.len());
+
         // Each restart needs one phase of cycles during it and one after it.
         assert_eq!(record.history.faults.len(), restarts);
         assert!(
-            record.pairs.len() >= restarts * 2 * CYCLES_PER_PHASE,
+            record.cycles.len() >= restarts * 2 * CYCLES_PER_PHASE,
             "{} pairs",
-            record.pairs.len()
+            record.cycles.len()
         );
     }
 
     /// Waits until the deployment is healthy and another phase of cycles has completed, then
     /// records the restart.
-    async fn finish_restart(&self, who: String, began: Instant) {
+    async fn finish_restart(&self, event: String, began: Instant) {
         self.wait_until_healthy().await;
-        let whole = began.elapsed().as_secs_f64();
+        let recovery_seconds = began.elapsed().as_secs_f64();
+
         self.wait_for_cycles(Instant::now()).await;
-        let made = self.record.pairs_since(began);
-        println!("{who}: every node votes after {whole:.1} s; {made} pairs begun and ended since");
-        let (from, until) = (self.record.at(began), self.record.now());
+        let cycles = self.record.cycles_since(began);
+        println!(
+            "{event}: every node votes after {recovery_seconds:.1} s; {cycles} pairs begun and ended since"
+        );
+
+        let from = self.record.at(began);
+        let until = self.record.now();
         self.record.state().history.faults.push(Fault {
             what: "restart".to_owned(),
-            to: who,
+            to: event,
             from,
             until,
         });
@@ -176,22 +179,24 @@ enum CounterType {
 
 async fn rolling_restarts(counter: CounterType) {
     let (rolls, pace) = rolls_and_pace();
-    let mut world = RollingDeployment::start(counter).await;
-    let load = SteadyLoad::start(&world.proxies, &world.record, pace).await;
-    world.wait_for_cycles(Instant::now()).await;
+    let mut deployment = RollingDeployment::start(counter).await;
+    let load = SteadyLoad::start(&deployment.proxies, &deployment.record, pace).await;
+    deployment.wait_for_cycles(Instant::now()).await;
+
     for _ in 0..rolls {
         for index in 0..PROXIES {
-            world.restart_proxy(index).await;
+            deployment.restart_proxy(index).await;
         }
         for index in 0..NODES {
-            world.restart_node(index).await;
+            deployment.restart_node(index).await;
             load.assert_leases_held().await;
         }
     }
+
     load.assert_leases_moved();
     load.end().await;
-    world.cluster.wait_for_no_keys().await;
-    world.assert_no_violations(rolls * (PROXIES + NODES));
+    deployment.cluster.wait_for_no_keys().await;
+    deployment.assert_no_violations(rolls * (PROXIES + NODES));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,7 +17,7 @@ pub struct RecordedRun {
     /// Number of acquire/release cycles scheduled so far.
     pub due: usize,
     /// Scheduled start time and end time of each completed cycle, ordered by end time.
-    pub pairs: Vec<(RunTime, RunTime)>,
+    pub cycles: Vec<(RunTime, RunTime)>,
 }
 
 impl CycleRecorder {
@@ -28,10 +28,10 @@ impl CycleRecorder {
     }
 
     /// Returns how many cycles both started and finished after `instant`.
-    pub fn pairs_since(&self, instant: Instant) -> usize {
+    pub fn cycles_since(&self, instant: Instant) -> usize {
         let since = self.at(instant);
-        let inner = self.state();
-        let ended = inner.pairs.iter().rev().take_while(|(_, ended)| *ended >= since);
+        let state = self.state();
+        let ended = state.cycles.iter().rev().take_while(|(_, ended)| *ended >= since);
         ended.filter(|(begun, _)| *begun >= since).count()
     }
 }
@@ -52,27 +52,28 @@ impl RecordedRun {
 
     pub fn summary(&self) -> String {
         let mut times: Vec<Duration> =
-            self.pairs.iter().map(|(begun, ended)| *ended - *begun).collect();
+            self.cycles.iter().map(|(begun, ended)| *ended - *begun).collect();
         times.sort_unstable();
-        let of = |part: f64| {
+        let percentile = |quantile: f64| {
             times
-                .get((times.len() as f64 * part) as usize)
+                .get((times.len() as f64 * quantile) as usize)
                 .or(times.last())
                 .copied()
                 .unwrap_or_default()
         };
-        let span = self.pairs.last().map_or(0.0, |(_, ended)| ended.as_secs_f64());
+
+        let span = self.cycles.last().map_or(0.0, |(_, ended)| ended.as_secs_f64());
         format!(
             "{} restarts in {span:.0} s: {} pairs of {} that were due, {} calls failed; {} waited for somebody else; from due to \
              released: p50 {:.1?}, p99 {:.1?}, longest {:.1?}",
             self.history.faults.len(),
-            self.pairs.len(),
+            self.cycles.len(),
             self.due,
             self.failures.len(),
             self.waits(),
-            of(0.5),
-            of(0.99),
-            of(1.0),
+            percentile(0.5),
+            percentile(0.99),
+            percentile(1.0),
         )
     }
 }

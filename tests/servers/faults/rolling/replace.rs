@@ -37,34 +37,38 @@ impl SimulatedDns {
 #[ignore = "slow fault run"]
 async fn replacing_nodes_at_the_same_address_fails_no_call() {
     let (rolls, pace) = rolls_and_pace();
-    let cluster = Cluster::of((0..NODES).map(|_| Redis::start(&[])).collect());
-    let names = SimulatedDns::of(&cluster.nodes).await;
+    let cluster = Deployment::nodes(NODES).patient().named_nodes().bootstrap().await;
+    let dns = SimulatedDns::of(&cluster.nodes).await;
     let mut proxies = Vec::new();
     for number in 0..PROXIES {
-        proxies.push(Proxy::start_without_counter_server(&names.urls(number), &[]).await);
+        proxies.push(cluster.proxy().urls(&dns.urls(number)).start().await);
     }
-    let mut world = RollingDeployment { cluster, proxies, record: CycleRecorder::default() };
-    world.wait_until_healthy().await;
-    let load = SteadyLoad::start(&world.proxies, &world.record, pace).await;
-    world.wait_for_cycles(Instant::now()).await;
+    let mut deployment = RollingDeployment::new(cluster, proxies).await;
+
+    let load = SteadyLoad::start(&deployment.proxies, &deployment.record, pace).await;
+    deployment.wait_for_cycles(Instant::now()).await;
+
     // Keep the old servers running until the end of the test.
-    let mut old = Vec::new();
+    let mut old_servers = Vec::new();
     for _ in 0..rolls {
         for index in 0..NODES {
-            let (began, next) = (Instant::now(), Redis::start(&[]));
-            names.redirect_to(index, next.port);
-            world.wait_until_connected_to(&next).await;
-            old.push(std::mem::replace(&mut world.cluster.nodes[index], next));
-            world.finish_restart(format!("node {} replaced", index + 1), began).await;
+            let began = Instant::now();
+            let replacement = Redis::start(&[]);
+            dns.redirect_to(index, replacement.port);
+            deployment.wait_until_connected_to(&replacement).await;
+            old_servers.push(std::mem::replace(&mut deployment.cluster.nodes[index], replacement));
+            deployment.finish_restart(format!("node {} replaced", index + 1), began).await;
+
             assert!(
-                !world.cluster.nodes[index].keys().is_empty(),
-                "it votes, and holds nothing of what is held all along"
+                !deployment.cluster.nodes[index].keys().is_empty(),
+                "the node votes without the long-held locks"
             );
             load.assert_leases_held().await;
         }
     }
+
     load.end().await;
-    world.cluster.wait_for_no_keys().await;
-    drop(old);
-    world.assert_no_violations(rolls * NODES);
+    deployment.cluster.wait_for_no_keys().await;
+    drop(old_servers);
+    deployment.assert_no_violations(rolls * NODES);
 }

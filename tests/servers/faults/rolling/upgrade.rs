@@ -5,7 +5,8 @@ use redlockd_cluster::node::address::topology::DEFAULT_SLOTS;
 
 use super::*;
 use crate::support::{
-    contended, granted, is_held, old_version, request_for, seconds, wait_for_voting,
+    BOOTSTRAP_NOW, DeploymentBuilder, PROGRAM, RESUME, contended, granted, is_held, old_version,
+    request_for, seconds,
 };
 
 const UNRESTRICTED: &str = "on >password ~* &* +@all";
@@ -24,25 +25,35 @@ fn proxy_url(server: &Redis) -> String {
     format!("redis://proxy:password@{}", server.address())
 }
 
+/// Selects the quorum counter, because the first versions have no default counter.
+pub const QUORUM_COUNTER: [&str; 2] = ["--fencing-counter", "quorum"];
+
+/// Returns a cluster whose first proxy writes the records, because the first version has no
+/// `bootstrap` command. Explicit node names are the same in every version.
+pub fn empty_cluster(builder: DeploymentBuilder) -> Cluster {
+    builder.patient().named_nodes().flags(&BOOTSTRAP_NOW).without_bootstrap()
+}
+
 impl RollingDeployment {
     async fn start_old(counter: CounterType, [node_rules, counter_rules]: [&str; 2]) -> Self {
-        let cluster = Cluster {
-            nodes: (0..NODES).map(|_| start_server(node_rules)).collect(),
-            counter_server: Some(start_server(counter_rules)),
+        let nodes = (0..NODES).map(|_| start_server(node_rules)).collect();
+        let mut cluster = empty_cluster(Deployment::on(nodes));
+
+        let urls = Vec::from_iter(cluster.nodes.iter().map(proxy_url));
+        let builder = cluster.proxy().program(&old_version::program()).urls(&urls);
+        let builder = match counter {
+            CounterType::Designated => {
+                cluster.counter_server = Some(start_server(counter_rules));
+                builder.counter_url(&proxy_url(cluster.counter()))
+            }
+            CounterType::Quorum => builder.flags(&QUORUM_COUNTER),
         };
-        let (urls, counter_url): (Vec<String>, _) =
-            (cluster.nodes.iter().map(proxy_url).collect(), proxy_url(cluster.counter()));
-        let flags = match counter {
-            CounterType::Designated => ["--fencing-url", &counter_url],
-            CounterType::Quorum => ["--fencing-counter", "quorum"],
-        };
+
         let mut proxies = Vec::new();
         for _ in 0..PROXIES {
-            proxies.push(Proxy::start_version_with(&old_version::program(), &urls, &flags).await);
+            proxies.push(builder.spawn().await);
         }
-        let world = Self { cluster, proxies, record: CycleRecorder::default() };
-        world.wait_until_healthy().await;
-        world
+        Self::new(cluster, proxies).await
     }
 
     /// Restarts a node without its data. Only a resync lets it vote again before the test times
@@ -52,6 +63,7 @@ impl RollingDeployment {
         let node = &self.cluster.nodes[index];
         self.wait_until_connected_to(node).await;
         self.wait_until_healthy().await;
+
         assert!(
             node.pttl("leader/0/0").is_some(),
             "node {} votes without a lock that is held",
@@ -61,38 +73,43 @@ impl RollingDeployment {
     }
 }
 
-/// Upgrades and rolls back every proxy under load. `acls` has the rules for the nodes and for the counter.
+/// Upgrades and rolls back every proxy under load. `acls` has the rules for the nodes and for the
+/// counter.
 async fn upgrade(counter: CounterType, acls: [&str; 2]) {
-    let mut world = RollingDeployment::start_old(counter, acls).await;
-    let load = SteadyLoad::start(&world.proxies, &world.record, rolls_and_pace().1).await;
-    world.wait_for_cycles(Instant::now()).await;
+    let mut deployment = RollingDeployment::start_old(counter, acls).await;
+    let load = SteadyLoad::start(&deployment.proxies, &deployment.record, rolls_and_pace().1).await;
+    deployment.wait_for_cycles(Instant::now()).await;
+
     let old_can_resync = !old_version::is_first();
     for index in 0..PROXIES {
         if old_can_resync {
-            world.resync_node(index, &load).await;
+            deployment.resync_node(index, &load).await;
         }
-        world.restart_proxy(index).await;
+        deployment.proxies[index].program = PROGRAM.into();
+        deployment.restart_proxy(index).await;
         load.assert_leases_held().await;
     }
-    world.resync_node(PROXIES, &load).await;
-    let id = world.cluster.wait_for_id().await;
-    let current = world.proxies[0].program.clone();
+    deployment.resync_node(PROXIES, &load).await;
+    let id = deployment.cluster.wait_for_id().await;
+
     for index in 0..PROXIES {
-        world.proxies[index].program = old_version::program();
-        world.restart_proxy(index).await;
+        deployment.proxies[index].program = old_version::program();
+        deployment.restart_proxy(index).await;
     }
+
     // A node that only old proxies have recovered gets the ID at the next upgrade.
     if old_can_resync {
-        world.resync_node(0, &load).await;
+        deployment.resync_node(0, &load).await;
     }
-    world.proxies[0].program = current;
-    world.restart_proxy(0).await;
-    assert_eq!(world.cluster.wait_for_id().await, id);
+    deployment.proxies[0].program = PROGRAM.into();
+    deployment.restart_proxy(0).await;
+    assert_eq!(deployment.cluster.wait_for_id().await, id);
+
     load.assert_leases_held().await;
     load.assert_leases_moved();
     load.end().await;
-    world.cluster.wait_for_no_keys().await;
-    world.assert_no_violations(if old_can_resync { 3 * PROXIES + 3 } else { 2 * PROXIES + 2 });
+    deployment.cluster.wait_for_no_keys().await;
+    deployment.assert_no_violations(if old_can_resync { 3 * PROXIES + 3 } else { 2 * PROXIES + 2 });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,25 +135,20 @@ async fn the_documented_acls_suffice_with_the_quorum_counter() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn an_old_proxy_respects_a_lease_that_survives_a_resumption() {
-    let mut node = Redis::start(&ALWAYS_FSYNC);
-    let new =
-        Proxy::start_without_counter_server(&[node.url()], &["--nodes-on-data-loss", "resume"])
-            .await;
-    new.ready().await;
-    let old = Proxy::start_version_with(
-        &old_version::program(),
-        &[node.url()],
-        &["--fencing-counter", "quorum"],
-    )
-    .await;
+    let mut cluster = empty_cluster(Deployment::on(vec![Redis::start(&ALWAYS_FSYNC)]));
+    let new = cluster.proxy().flags(&RESUME).start().await;
+    let old = cluster.proxy().program(&old_version::program()).flags(&QUORUM_COUNTER).spawn().await;
     old.ready().await;
+
     let request = redlockd::proto::AcquireRequest { ttl: seconds(300), ..request_for("job") };
     let lease = granted(&mut old.client().await, request.clone()).await;
-    node.kill();
+
+    cluster.nodes[0].kill();
     for proxy in [&old, &new] {
-        wait_for_voting(proxy, 0).await;
+        proxy.wait_for_voting(0).await;
     }
-    node.restart();
+
+    cluster.nodes[0].restart();
     for proxy in [&old, &new] {
         proxy.ready().await;
         contended(&mut proxy.client().await, request.clone()).await;
@@ -150,14 +162,17 @@ async fn an_old_proxy_respects_a_lease_during_lossless_failovers() {
     if !old_version::has_cluster_urls() {
         return println!("skipped: the old version has no Redis Cluster URLs");
     }
+
     let cluster = RedisCluster::start(None, 3, 1, |_| Vec::new()).unwrap();
-    let (urls, flags) = ([cluster.url()], ["--nodes-names", ""]);
-    let new = Proxy::start_without_counter_server(&urls, &flags).await;
-    wait_for_voting(&new, 3).await;
-    let old = Proxy::start_version_with(&old_version::program(), &urls, &flags).await;
-    wait_for_voting(&old, 3).await;
+    let builder = Proxy::builder().urls(&[cluster.url()]).patient().flags(&BOOTSTRAP_NOW);
+    let new = builder.spawn().await;
+    new.wait_for_voting(3).await;
+    let old = builder.program(&old_version::program()).spawn().await;
+    old.wait_for_voting(3).await;
+
     let request = redlockd::proto::AcquireRequest { ttl: seconds(300), ..request_for("job") };
     let lease = granted(&mut old.client().await, request.clone()).await;
+
     // A paused old proxy lets the new one prove the failover. Otherwise the two race.
     for is_paused in [true, false] {
         for (node, slot) in DEFAULT_SLOTS.into_iter().enumerate() {
@@ -165,17 +180,19 @@ async fn an_old_proxy_respects_a_lease_during_lossless_failovers() {
             old.process.signal(if is_paused { Signal::SIGSTOP } else { Signal::SIGCONT });
             cluster.fail_over(slot).unwrap();
             cluster.wait_until_stable().unwrap();
+
             for proxy in [&new, &old] {
                 until("the promoted server", || async {
                     (proxy.node(node).await.run_id != demoted).then_some(())
                 })
                 .await;
-                wait_for_voting(proxy, 3).await;
+                proxy.wait_for_voting(3).await;
                 contended(&mut proxy.client().await, request.clone()).await;
                 assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
                 old.process.signal(Signal::SIGCONT);
             }
         }
     }
+
     assert!(new.metric_sum("redlock_node_lossless_failovers_total", "").await >= 1.0);
 }

@@ -28,6 +28,7 @@ pub fn check(history: &LeaseHistory) -> Vec<Violation> {
     let revivals =
         history.observations.iter().filter_map(|observation| checker.revival(observation));
     let denials = history.observations.iter().filter_map(|observation| checker.denial(observation));
+
     let late = history
         .migration_waits
         .iter()
@@ -39,6 +40,7 @@ pub fn check(history: &LeaseHistory) -> Vec<Violation> {
             wait.what, wait.due, wait.reached
         ),
     });
+
     revivals.chain(denials).chain(stuck).collect()
 }
 
@@ -51,11 +53,13 @@ pub fn coverage(history: &LeaseHistory) -> BTreeMap<String, usize> {
     let is_migrating = |lease: &LeaseInfo, at: RunTime| {
         lease.migrates && history.migrations.iter().any(|migration| migration.during.contains(&at))
     };
+
     // The last probe of each ended lease that no fault would have excused.
     let mut last_probes: BTreeMap<LeaseId, (&LeaseEnd, RunTime)> = BTreeMap::new();
     for observation in &history.observations {
-        let (lease, operation) =
-            (&history.leases[&observation.lease], observation.operation.label());
+        let lease = &history.leases[&observation.lease];
+        let operation = observation.operation.label();
+
         if let Some(claim) = checker.binding_claim(observation) {
             count(format!("valid: {operation}"));
             count(format!("valid: type {}", lease.kind));
@@ -72,6 +76,7 @@ pub fn coverage(history: &LeaseHistory) -> BTreeMap<String, usize> {
         } else if !observation.held && contradictable_claim(observation).is_some() {
             count("excused: denials".to_owned());
         }
+
         if let Some(end) = checker.binding_end(observation) {
             count(format!("ended: {operation}"));
             last_probes.insert(observation.lease, (end, observation.exchange.sent));
@@ -79,10 +84,13 @@ pub fn coverage(history: &LeaseHistory) -> BTreeMap<String, usize> {
             count("excused: revivals".to_owned());
         }
     }
+
     for (end, probed) in last_probes.into_values() {
-        let (lease, Exchange { proxy, answered, .. }) = (&history.leases[&end.lease], end.exchange);
+        let lease = &history.leases[&end.lease];
+        let Exchange { proxy, answered, .. } = end.exchange;
         count(format!("ended: by {:?}", end.kind));
         count(format!("ended: type {}", lease.kind));
+
         let on_nodes = || {
             history
                 .faults
@@ -96,6 +104,7 @@ pub fn coverage(history: &LeaseHistory) -> BTreeMap<String, usize> {
         let soon = answered..probed.min(answered + Duration::from_millis(LONGEST_TTL_MS));
         let emptied = on_nodes()
             .any(|fault| fault.action == FaultAction::Emptied && soon.contains(&fault.during.end));
+
         let situations = [
             ("before a node restart", restarted),
             ("with a node cut off", partial),
@@ -107,6 +116,7 @@ pub fn coverage(history: &LeaseHistory) -> BTreeMap<String, usize> {
             .filter(|(_, applies)| *applies)
             .for_each(|(label, _)| count(format!("ended: {label}")));
     }
+
     for migration in &history.migrations {
         count("migrations: started".to_owned());
         match migration.completed {

@@ -78,10 +78,12 @@ fn finality_rejects_only_a_success_that_was_requested_after_the_end() {
     for operation in NAMING_THE_LEASE {
         let mut history = revived(operation, 3_001..3_002);
         assert_eq!(violated(&history), ["finality"], "{operation:?}");
+
         history.observations[0].held = false;
         assert!(check(&history).is_empty());
         assert!(check(&revived(operation, 2_999..3_500)).is_empty());
     }
+
     assert!(check(&revived(Operation::Get, 3_001..3_002)).is_empty());
 }
 
@@ -109,6 +111,7 @@ fn denial_rejects_only_a_negative_response_to_an_undisturbed_valid_lease() {
     for operation in NAMING_THE_LEASE.into_iter().chain([Operation::Get, Operation::List]) {
         let mut history = denied(operation, 4_000..4_010);
         assert_eq!(violated(&history), ["denial"], "{operation:?}");
+
         history.observations[0].claim = None;
         assert!(check(&history).is_empty());
         assert!(check(&denied(operation, 4_990..5_001)).is_empty());
@@ -141,6 +144,7 @@ fn denial_is_excused_only_if_a_majority_loses_data_during_the_lease() {
 
     let other_group = [on_nodes(Emptied, 5..7, 2_500..2_600)];
     assert!(!excuses(&other_group));
+
     let mut migrating = denied(Operation::Check, 4_000..4_010);
     migrating.leases.get_mut(&0).unwrap().migrates = true;
     assert!(is_excused(migrating, &other_group));
@@ -163,7 +167,9 @@ fn coverage_omits_responses_that_could_not_have_been_violations() {
     let with = |history, fault| coverage(&LeaseHistory { faults: vec![fault], ..history });
     let probed =
         with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..1, 4_000..4_100));
-    assert_eq!((probed["ended: Renew"], probed["ended: before a node restart"]), (1, 1));
+    assert_eq!(probed["ended: Renew"], 1);
+    assert_eq!(probed["ended: before a node restart"], 1);
+
     let excused =
         with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..3, 4_000..4_100));
     assert_eq!(excused, [("excused: revivals".to_owned(), 1)].into());
