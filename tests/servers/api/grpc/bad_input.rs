@@ -40,10 +40,12 @@ fn non_internal_keys(cluster: &Cluster) -> Vec<String> {
 
 #[tokio::test]
 async fn acquire_errors_name_the_field_value_and_limit() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-ttl", "1m"]).await;
+    let flags = ["--limits-max-ttl", "1m"];
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().flags(&flags).start().await;
     let mut client = proxy.client().await;
-    let (long_name, long_owner) = ("n".repeat(513), "o".repeat(129));
+
+    let long_name = "n".repeat(513);
+    let long_owner = "o".repeat(129);
     let negative = Some(prost_types::Duration { seconds: -1, nanos: 0 });
     let uuid = bytes(36);
 
@@ -71,7 +73,7 @@ async fn acquire_errors_name_the_field_value_and_limit() {
         (request_with(|r| r.request_id = bytes(65)), "request_id", &["65", "64"]),
         (request_with(|r| r.attempt = 1), "attempt", &["1", "request_id"]),
         (
-            request_with(|r| (r.request_id, r.attempt) = (uuid, 1 << 31)),
+            AcquireRequest { request_id: uuid, attempt: 1 << 31, ..request_for("bad") },
             "attempt",
             &["2147483648", "2147483647"],
         ),
@@ -83,9 +85,11 @@ async fn acquire_errors_name_the_field_value_and_limit() {
         ),
         (request_with(|r| r.min_validity = negative), "min_validity", &["-1"]),
     ];
+
     for (request, field, fragments) in cases {
         assert_invalid_field(&acquire_error(&mut client, request).await, field, fragments);
     }
+
     proxy.idle().await;
     assert_eq!(
         non_internal_keys(&cluster),
@@ -101,9 +105,10 @@ fn bytes(count: u8) -> prost::bytes::Bytes {
 
 #[tokio::test]
 async fn boundary_values_are_accepted() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-ttl", "1m"]).await;
-    let mut client = proxy.client().await;
+    let flags = ["--limits-max-ttl", "1m"];
+    let deployment = Deployment::nodes(1).patient().flags(&flags).start().await;
+    let mut client = deployment.proxy.client().await;
+
     let requests = [
         AcquireRequest { name: "n".repeat(512), ..request_for("") },
         AcquireRequest { owner: "o".repeat(128), ..request_for("long owner") },
@@ -119,6 +124,7 @@ async fn boundary_values_are_accepted() {
         },
         AcquireRequest { min_validity: millis(1), ..request_for("least validity") },
     ];
+
     for request in requests {
         granted(&mut client, request).await;
     }
@@ -126,29 +132,30 @@ async fn boundary_values_are_accepted() {
 
 #[tokio::test]
 async fn a_bad_lock_id_is_refused_without_being_shown_and_changes_nothing() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(120), ..request_for("kept") }).await;
+
+    let request = AcquireRequest { ttl: seconds(120), ..request_for("kept") };
+    let held = granted(&mut client, request).await;
     until("the lock on every node", || async {
         (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(())
     })
     .await;
     let before: Vec<String> = cluster.nodes.iter().map(|node| node.value("kept")).collect();
 
-    let good = held.lock_id;
-    let cut = good[..good.len() - 7].to_owned();
-    let mut garbled = good.clone();
-    garbled.replace_range(20..21, if &good[20..21] == "A" { "B" } else { "A" });
-    let other_version = good.replacen("rl1_", "rl3_", 1);
+    let valid = held.lock_id;
+    let truncated = valid[..valid.len() - 7].to_owned();
+    let mut garbled = valid.clone();
+    garbled.replace_range(20..21, if &valid[20..21] == "A" { "B" } else { "A" });
+    let other_version = valid.replacen("rl1_", "rl3_", 1);
     let cases: [(&str, &[&str]); 5] = [
         ("", &["empty", "Acquire"]),
         ("orders/42", &["rl1_"]),
-        (&cut, &["truncated or modified"]),
+        (&truncated, &["truncated or modified"]),
         (&garbled, &["truncated or modified"]),
         (&other_version, &["format 3", "formats 1 and 2"]),
     ];
+
     for (lock_id, fragments) in cases {
         let release = client
             .release(proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() })
@@ -164,6 +171,7 @@ async fn a_bad_lock_id_is_refused_without_being_shown_and_changes_nothing() {
             .map(drop);
         let check =
             client.check(proto::CheckRequest { lock_id: lock_id.to_owned() }).await.map(drop);
+
         for status in [release, renew, check].map(Result::unwrap_err) {
             assert_invalid_field(&status, "lock_id", fragments);
             // A lock ID is a secret, and a corrupted one reveals most of it.
@@ -174,17 +182,17 @@ async fn a_bad_lock_id_is_refused_without_being_shown_and_changes_nothing() {
             );
         }
     }
+
     proxy.idle().await;
     let after: Vec<String> = cluster.nodes.iter().map(|node| node.value("kept")).collect();
     assert_eq!(after, before);
-    assert!(is_held(&mut client, &good).await);
+    assert!(is_held(&mut client, &valid).await);
 }
 
 #[tokio::test]
 async fn renew_and_get_errors_name_the_field_value_and_limit() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut client = proxy.client().await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let mut client = deployment.proxy.client().await;
     let held = granted(&mut client, request_for("kept")).await;
 
     for (ttl, fragments) in [
@@ -196,6 +204,7 @@ async fn renew_and_get_errors_name_the_field_value_and_limit() {
             proto::RenewRequest { lock_id: held.lock_id.clone(), ttl, ..Default::default() };
         assert_invalid_field(&client.renew(request).await.unwrap_err(), "ttl", &fragments);
     }
+
     let long = "n".repeat(513);
     let cases: [(&str, &[&str]); 3] =
         [("", &["empty"]), (&long, &["513", "512"]), ("redlockd:x", &["redlockd:x"])];
@@ -206,5 +215,6 @@ async fn renew_and_get_errors_name_the_field_value_and_limit() {
             .unwrap_err();
         assert_invalid_field(&status, "name", fragments);
     }
+
     assert!(is_held(&mut client, &held.lock_id).await);
 }

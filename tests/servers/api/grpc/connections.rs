@@ -18,6 +18,7 @@ async fn send_acquire_headers(
     let stream = TcpStream::connect(proxy.grpc).await.unwrap();
     let (requests, connection) = h2::client::handshake(stream).await.unwrap();
     tokio::spawn(connection);
+
     let mut head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire")
         .header("content-type", "application/grpc");
     if let Some(timeout) = timeout {
@@ -28,11 +29,12 @@ async fn send_acquire_headers(
 
 #[tokio::test]
 async fn incomplete_request_times_out() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+
     for timeout in [Some("200m"), None] {
-        let (response, mut body) = send_acquire_headers(&proxy, timeout).await;
+        let (response, mut body) = send_acquire_headers(&deployment.proxy, timeout).await;
         body.send_data(Bytes::from_static(&[0, 0]), false).unwrap();
+
         let response =
             tokio::time::timeout(TEST_TIMEOUT, response).await.expect("an answer").unwrap();
         assert_eq!(
@@ -44,9 +46,9 @@ async fn incomplete_request_times_out() {
 
 #[tokio::test]
 async fn silent_connection_is_closed() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut silent = TcpStream::connect(proxy.grpc).await.unwrap();
+    let deployment = Deployment::nodes(3).patient().start().await;
+
+    let mut silent = TcpStream::connect(deployment.proxy.grpc).await.unwrap();
     let read = tokio::time::timeout(TEST_TIMEOUT, silent.read(&mut [0; 1])).await.expect("an end");
     assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
 }
@@ -65,6 +67,7 @@ async fn receives_ping_ack(stream: &mut TcpStream) -> bool {
         if stream.read_exact(&mut head).await.is_err() {
             return false;
         }
+
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
         stream.read_exact(&mut payload).await.unwrap();
         match head[3] {
@@ -77,9 +80,9 @@ async fn receives_ping_ack(stream: &mut TcpStream) -> bool {
 
 #[tokio::test]
 async fn immediately_cancelled_streams_do_not_close_the_connection() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut stream = TcpStream::connect(proxy.grpc).await.unwrap();
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let mut stream = TcpStream::connect(deployment.proxy.grpc).await.unwrap();
+
     // HPACK encoding of POST and http, then the path and authority with names from the static
     // table.
     let path = b"/redlock.v1.LockService/Acquire";
@@ -92,27 +95,23 @@ async fn immediately_cancelled_streams_do_not_close_the_connection() {
         bytes.extend(frame(3, 0, id, &[0, 0, 0, 8]));
     }
     bytes.extend(frame(6, 0, 0, &[1; 8]));
+
     // Write everything at once, so that each stream is reset before the proxy has handled it.
     stream.write_all(&bytes).await.unwrap();
-    assert!(
-        tokio::time::timeout(TEST_TIMEOUT, receives_ping_ack(&mut stream))
-            .await
-            .expect("an answer")
-    );
+    let acknowledged = tokio::time::timeout(TEST_TIMEOUT, receives_ping_ack(&mut stream)).await;
+    assert!(acknowledged.expect("a response"));
 }
 
 /// Many HTTP/2 servers limit a connection to 100 or 200 concurrent streams.
 #[tokio::test]
 async fn one_connection_supports_a_thousand_waiters() {
-    const CALLS: usize = 1_000;
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut client = proxy.client().await;
-    let first = granted(
-        &mut client,
-        redlockd::proto::AcquireRequest { ttl: seconds(240), ..request_for("orders/42") },
-    )
-    .await;
+    const CALLS: u32 = 1_000;
+
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let mut client = deployment.proxy.client().await;
+    let request = redlockd::proto::AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let first = granted(&mut client, request).await;
+
     let mut calls = JoinSet::new();
     for _ in 0..CALLS {
         let mut client = client.clone();
@@ -120,10 +119,8 @@ async fn one_connection_supports_a_thousand_waiters() {
             redlockd::proto::AcquireRequest { wait: seconds(1_000), ..request_for("orders/42") };
         calls.spawn(async move { client.acquire(request).await });
     }
-    until("all to wait", || async {
-        (proxy.metric("redlock_waiters").await == CALLS as f64).then_some(())
-    })
-    .await;
+
+    deployment.proxy.wait_for_metric("redlock_waiters", CALLS).await;
     assert!(calls.try_join_next().is_none());
     assert!(is_held(&mut client, &first.lock_id).await, "the connection serves others");
 }
@@ -134,58 +131,66 @@ async fn one_connection_supports_a_thousand_waiters() {
 async fn session_survives_a_client_that_reads_late() {
     const ACQUIRES: u32 = 3_000;
     const KEEP_ALIVES: u32 = 4_000;
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let stream = TcpStream::connect(proxy.grpc).await.unwrap();
+
+    let deployment = Deployment::nodes(3).patient().start().await;
+
+    let stream = TcpStream::connect(deployment.proxy.grpc).await.unwrap();
     let (requests, mut connection) = h2::client::Builder::new()
         .initial_window_size(0)
         .handshake::<_, Bytes>(stream)
         .await
         .unwrap();
-    let (room, asked) = tokio::sync::oneshot::channel();
+    let (open_window, window_requested) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
         tokio::select! {
             _ = &mut connection => return,
-            _ = asked => connection.set_initial_window_size(1 << 20).unwrap(),
+            _ = window_requested => connection.set_initial_window_size(1 << 20).unwrap(),
         }
         let _ = connection.await;
     });
+
     let head = http::Request::post("http://proxy/redlock.v1.LockService/Session")
         .header("content-type", "application/grpc");
     let (response, mut body) =
         requests.ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
+
     // The empty name is invalid, so each request gets an immediate failure response.
-    let bad = |seq| SessionRequest {
+    let invalid_acquire = |seq| SessionRequest {
         seq,
         message: Some(
             session_request::Message::Acquire(redlockd::proto::SessionAcquire::default()),
         ),
     };
-    let alive = |seq| SessionRequest {
+    let keep_alive = |seq| SessionRequest {
         seq,
         message: Some(session_request::Message::KeepAlive(SessionKeepAlive {})),
     };
+
     for seq in 1..=ACQUIRES + KEEP_ALIVES {
         let message =
-            if seq <= ACQUIRES { bad(seq.into()) } else { alive(seq.into()) }.encode_to_vec();
+            if seq <= ACQUIRES { invalid_acquire(seq.into()) } else { keep_alive(seq.into()) }
+                .encode_to_vec();
         let mut framed = BytesMut::new();
         framed.put_u8(0);
         framed.put_u32(u32::try_from(message.len()).unwrap());
         framed.put_slice(&message);
         body.send_data(framed.freeze(), false).unwrap();
     }
-    let mut answers = response.await.unwrap().into_body();
+    let mut responses = response.await.unwrap().into_body();
+
     // Open the flow-control window to receive the blocked responses.
-    room.send(()).unwrap();
-    let (mut unread, mut refused) = (BytesMut::new(), 0);
+    open_window.send(()).unwrap();
+    let mut unread = BytesMut::new();
+    let mut refused = 0;
     while refused < ACQUIRES {
-        let data = tokio::time::timeout(TEST_TIMEOUT, answers.data())
+        let data = tokio::time::timeout(TEST_TIMEOUT, responses.data())
             .await
             .expect("more")
             .expect("no end")
             .unwrap();
-        answers.flow_control().release_capacity(data.len()).unwrap();
+        responses.flow_control().release_capacity(data.len()).unwrap();
         unread.put(data);
+
         while let Some(length) =
             unread.get(1..5).map(|length| u32::from_be_bytes(length.try_into().unwrap()) as usize)
             && unread.len() >= 5 + length

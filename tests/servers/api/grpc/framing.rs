@@ -45,16 +45,19 @@ async fn acquire(
     for (name, value) in headers {
         head = head.header(*name, *value);
     }
+
     let (response, mut sender) = super::resource_limits::open_stream(requests, head).await;
     for frame in frames {
         sender.send_data(frame.clone(), false).unwrap();
     }
     sender.send_data(Bytes::new(), true).unwrap();
+
     let (head, mut body) = response.await.unwrap().into_parts();
     let mut message = BytesMut::new();
     while let Some(data) = body.data().await {
         message.extend_from_slice(&data.unwrap());
     }
+
     let trailers = body.trailers().await.unwrap().unwrap_or_default();
     let field = |name: &str| {
         trailers
@@ -82,34 +85,35 @@ fn encoded_request(name: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn a_message_may_come_in_any_number_of_frames() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let requests = connect(&proxy).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let requests = connect(&deployment.proxy).await;
+
     let whole = framed(0, &encoded_request("orders/1"));
-    let one = acquire(&requests, &[], &[whole]).await;
-    assert!(one.is_granted(), "{:?} {}", one.code, one.text);
-    assert_eq!(one.headers["content-type"], "application/grpc");
+    let response = acquire(&requests, &[], &[whole]).await;
+    assert!(response.is_granted(), "{:?} {}", response.code, response.text);
+    assert_eq!(response.headers["content-type"], "application/grpc");
 
     let bytes: Vec<Bytes> = framed(0, &encoded_request("orders/2"))
         .iter()
         .map(|byte| Bytes::copy_from_slice(&[*byte]))
         .collect();
     assert!(bytes.len() > 10);
-    let two = acquire(&requests, &[("grpc-encoding", "identity")], &bytes).await;
-    assert!(two.is_granted(), "{:?} {}", two.code, two.text);
+    let response = acquire(&requests, &[("grpc-encoding", "identity")], &bytes).await;
+    assert!(response.is_granted(), "{:?} {}", response.code, response.text);
 }
 
 #[tokio::test]
 async fn malformed_messages_get_an_error_status() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let requests = connect(&proxy).await;
+
     let message = encoded_request("orders/42");
-    let cut = framed(0, &message).slice(..8);
+    let truncated = framed(0, &message).slice(..8);
     let long = framed(0, &[0; 5 << 20]);
     let long: Vec<Bytes> =
         (0..long.len()).step_by(8192).map(|at| long.slice(at..long.len().min(at + 8192))).collect();
-    for (what, headers, frames, code) in [
+
+    for (case, headers, frames, code) in [
         (
             "unsupported compression",
             &[("grpc-encoding", "snappy")][..],
@@ -123,23 +127,24 @@ async fn malformed_messages_get_an_error_status() {
             Code::InvalidArgument,
         ),
         ("compressed without an encoding header", &[], vec![framed(1, &message)], Code::Internal),
-        ("cut", &[], vec![cut], Code::Internal),
+        ("cut", &[], vec![truncated], Code::Internal),
         ("none", &[], vec![], Code::Internal),
         ("no message of ours", &[], vec![framed(0, b"\xff\xff\xff")], Code::InvalidArgument),
         ("a name that is no text", &[], vec![framed(0, b"\x0a\x01\xe9")], Code::InvalidArgument),
         ("too long", &[], long, Code::InvalidArgument),
     ] {
-        let answer = acquire(&requests, headers, &frames).await;
-        assert_eq!(answer.code, code, "{what}: {}", answer.text);
-        assert!(!answer.text.is_empty() && answer.message.is_empty(), "{what}");
+        let response = acquire(&requests, headers, &frames).await;
+        assert_eq!(response.code, code, "{case}: {}", response.text);
+        assert!(!response.text.is_empty(), "{case}");
+        assert!(response.message.is_empty(), "{case}");
     }
     assert!(cluster.nodes.iter().all(|node| node.keys().is_empty()));
 
     // An unusually large request is still decoded and validated, and the connection remains usable.
     let owner = "o".repeat(60_000);
-    let asked =
+    let large_request =
         redlockd::proto::AcquireRequest { owner, ..request_for("orders/42") }.encode_to_vec();
-    let answer = acquire(&requests, &[], &[framed(0, &asked)]).await;
-    assert_eq!(answer.code, Code::InvalidArgument, "{}", answer.text);
+    let response = acquire(&requests, &[], &[framed(0, &large_request)]).await;
+    assert_eq!(response.code, Code::InvalidArgument, "{}", response.text);
     assert!(acquire(&requests, &[], &[framed(0, &message)]).await.is_granted());
 }

@@ -12,7 +12,7 @@ use redlockd::proto::{AcquireRequest, NodeVoteState, ReleaseOutcome};
 use crate::support::fault_gate::{FaultGate, GateFaults};
 use crate::support::*;
 
-const ALL: [usize; 5] = [0, 1, 2, 3, 4];
+const ALL_NODES: [usize; 5] = [0, 1, 2, 3, 4];
 
 /// Waits until every node stores the lock, because a grant needs only a quorum.
 async fn wait_for_key_on_every_node(cluster: &Cluster, name: &str) {
@@ -22,7 +22,7 @@ async fn wait_for_key_on_every_node(cluster: &Cluster, name: &str) {
     .await;
 }
 
-fn delete(cluster: &Cluster, nodes: &[usize], name: &str) {
+fn delete_key(cluster: &Cluster, nodes: &[usize], name: &str) {
     for node in nodes {
         assert_eq!(cluster.nodes[*node].cli(&["DEL", &format!("lock:{name}")]), "1");
     }
@@ -30,8 +30,7 @@ fn delete(cluster: &Cluster, nodes: &[usize], name: &str) {
 
 #[tokio::test]
 async fn lock_is_acquired_contended_and_released() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
 
     let first = granted(&mut client, request_for("orders/42")).await;
@@ -41,11 +40,9 @@ async fn lock_is_acquired_contended_and_released() {
         validity > Duration::from_secs(5) && validity <= Duration::from_millis(9_978),
         "{validity:?}"
     );
-    let refused = contended(
-        &mut client,
-        AcquireRequest { owner: "other".to_owned(), ..request_for("orders/42") },
-    )
-    .await;
+
+    let request = AcquireRequest { owner: "other".to_owned(), ..request_for("orders/42") };
+    let refused = contended(&mut client, request).await;
     assert_eq!(refused.owner, "test");
     let retry_after = std_duration(refused.retry_after);
     assert!(
@@ -63,19 +60,16 @@ async fn lock_is_acquired_contended_and_released() {
 
 #[tokio::test]
 async fn expired_lock_id_does_not_affect_the_next_holder() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
 
-    // A short TTL leaves little time for the votes: on a busy machine it takes more than one try.
+    // A short TTL leaves little time for the votes, so a busy machine needs several attempts.
     let short = AcquireRequest { ttl: seconds(1), wait: seconds(60), ..request_for("orders/42") };
     let expired = granted(&mut client, short).await;
     cluster.wait_for_no_keys().await;
-    let other = granted(
-        &mut client,
-        AcquireRequest { owner: "other".to_owned(), ..request_for("orders/42") },
-    )
-    .await;
+
+    let request = AcquireRequest { owner: "other".to_owned(), ..request_for("orders/42") };
+    let other = granted(&mut client, request).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     let before: Vec<String> = cluster.nodes.iter().map(|node| node.value("orders/42")).collect();
 
@@ -95,11 +89,10 @@ async fn expired_lock_id_does_not_affect_the_next_holder() {
 
 #[tokio::test]
 async fn renewal_extends_the_keys_and_never_shortens_them() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(30), ..request_for("orders/42") }).await;
+    let request = AcquireRequest { ttl: seconds(30), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
 
     match renew(&mut client, &held.lock_id, seconds(240)).await {
@@ -144,39 +137,39 @@ async fn renewal_extends_the_keys_and_never_shortens_them() {
 
 #[tokio::test]
 async fn renewal_restores_missing_keys() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
+    let request = AcquireRequest { ttl: seconds(60), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     let value = cluster.nodes[2].value("orders/42");
 
-    delete(&cluster, &[0, 4], "orders/42");
+    delete_key(&cluster, &[0, 4], "orders/42");
     let outcome = renew(&mut client, &held.lock_id, seconds(60)).await;
     assert!(matches!(outcome, Renewed::Renewed(_)), "three of five still held it: {outcome:?}");
+
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     for node in &cluster.nodes {
         assert_eq!(node.value("orders/42"), value);
-        let left = node.pttl("orders/42").unwrap();
+        let time_left = node.pttl("orders/42").unwrap();
         // Put back with an end, and not for longer than the renewal.
-        assert!(left > 0 && left <= 60_000, "{left} ms");
+        assert!(time_left > 0 && time_left <= 60_000, "{time_left} ms");
     }
+
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
     cluster.wait_for_no_keys().await;
 }
 
 #[tokio::test]
 async fn renewal_without_a_quorum_reports_lost_and_changes_no_keys() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
+    let request = AcquireRequest { ttl: seconds(60), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     let value = cluster.nodes[4].value("orders/42");
 
-    delete(&cluster, &[0, 1, 2], "orders/42");
+    delete_key(&cluster, &[0, 1, 2], "orders/42");
     match renew(&mut client, &held.lock_id, seconds(60)).await {
         Renewed::Lost(lost) => {
             assert_eq!(std_duration(lost.validity), Duration::ZERO, "no quorum holds it")
@@ -184,6 +177,7 @@ async fn renewal_without_a_quorum_reports_lost_and_changes_no_keys() {
         Renewed::Renewed(renewed) => panic!("nodes that lost the key were counted: {renewed:?}"),
     }
     assert!(!is_held(&mut client, &held.lock_id).await);
+
     proxy.idle().await;
     assert_eq!(
         cluster.keys_on(&[0, 1, 2]),
@@ -197,11 +191,10 @@ async fn renewal_without_a_quorum_reports_lost_and_changes_no_keys() {
 
 #[tokio::test]
 async fn check_returns_the_validity_and_the_token() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
+    let request = AcquireRequest { ttl: seconds(60), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
 
     match check(&mut client, &held.lock_id).await {
         Checked::Held(checked) => {
@@ -215,18 +208,19 @@ async fn check_returns_the_validity_and_the_token() {
         }
         Checked::NotHeld(_) => panic!("not held"),
     }
+
     wait_for_key_on_every_node(&cluster, "orders/42").await;
-    delete(&cluster, &[0, 1], "orders/42");
+    delete_key(&cluster, &[0, 1], "orders/42");
     assert!(is_held(&mut client, &held.lock_id).await, "three of five hold it");
-    delete(&cluster, &[2], "orders/42");
+
+    delete_key(&cluster, &[2], "orders/42");
     assert!(!is_held(&mut client, &held.lock_id).await, "two of five hold it");
-    assert_eq!(cluster.keys_on(&ALL).len(), 2, "a check only reads");
+    assert_eq!(cluster.keys_on(&ALL_NODES).len(), 2, "a check only reads");
 }
 
 #[tokio::test]
 async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
     let addresses: Vec<String> = cluster.nodes.iter().map(Redis::address).collect();
 
@@ -242,70 +236,69 @@ async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
     };
     let held = granted(&mut client, request).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
-    let answer = get(&mut client, "orders/42").await;
-    let Some(State::Held(holder)) = &answer.state else { panic!("{answer:?}") };
+
+    let response = get(&mut client, "orders/42").await;
+    let Some(State::Held(holder)) = &response.state else { panic!("{response:?}") };
     assert_eq!(holder.owner, "ann@host:7");
-    let left = std_duration(holder.time_left);
-    assert!(left > Duration::ZERO && left <= Duration::from_secs(60), "{left:?}");
-    assert_eq!(answer.votes.len(), 5);
-    for vote in &answer.votes {
-        assert_eq!(
-            (vote.state(), vote.owner.as_str()),
-            (NodeVoteState::Holder, "ann@host:7"),
-            "{vote:?}"
-        );
+    let time_left = std_duration(holder.time_left);
+    assert!(time_left > Duration::ZERO && time_left <= Duration::from_secs(60), "{time_left:?}");
+    assert_eq!(response.votes.len(), 5);
+    for vote in &response.votes {
+        assert_eq!(vote.state(), NodeVoteState::Holder, "{vote:?}");
+        assert_eq!(vote.owner, "ann@host:7", "{vote:?}");
         assert!(vote.time_left.is_some(), "{vote:?}");
     }
+
     let value = cluster.nodes[0].value("orders/42");
     let (secret, _) = value.split_once(';').unwrap();
-    let shown = format!("{answer:?}");
-    assert!(
-        secret.len() >= 32 && !shown.contains(secret) && !shown.contains(&held.lock_id[4..]),
-        "{shown}"
-    );
+    let output = format!("{response:?}");
+    assert!(secret.len() >= 32, "{value}");
+    assert!(!output.contains(secret), "{output}");
+    assert!(!output.contains(&held.lock_id[4..]), "{output}");
 
     // Another program's value must be hidden entirely, and a key of the wrong type is reported as
     // such.
     cluster.nodes[0].cli(&["SET", "lock:orders/42", "other;program", "PX", "60000"]);
     cluster.nodes[1].cli(&["DEL", "lock:orders/42"]);
     cluster.nodes[1].cli(&["LPUSH", "lock:orders/42", "x"]);
-    let answer = get(&mut client, "orders/42").await;
+
+    let response = get(&mut client, "orders/42").await;
     assert!(
-        matches!(&answer.state, Some(State::Held(holder)) if holder.owner == "ann@host:7"),
-        "{answer:?}"
+        matches!(&response.state, Some(State::Held(holder)) if holder.owner == "ann@host:7"),
+        "{response:?}"
     );
-    let states: Vec<NodeVoteState> = answer.votes.iter().map(proto::NodeVote::state).collect();
-    let (other, holder) = (NodeVoteState::Other, NodeVoteState::Holder);
-    assert_eq!(states, [other, other, holder, holder, holder]);
-    assert_eq!(answer.votes[0].owner, "", "{answer:?}");
-    assert!(!format!("{answer:?}").contains("program"), "{answer:?}");
-    assert_contains(&answer.votes[1].detail, &["wrong type"]);
-    assert_eq!(answer.votes[1].time_left, None, "a list without an end");
+    let states: Vec<NodeVoteState> = response.votes.iter().map(proto::NodeVote::state).collect();
+    assert_eq!(states[..2], [NodeVoteState::Other; 2]);
+    assert_eq!(states[2..], [NodeVoteState::Holder; 3]);
+    assert_eq!(response.votes[0].owner, "", "{response:?}");
+    assert!(!format!("{response:?}").contains("program"), "{response:?}");
+    assert_contains(&response.votes[1].detail, &["wrong type"]);
+    assert_eq!(response.votes[1].time_left, None, "a list without an expiry");
 
     // Leftovers on a minority are no holder.
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
     until("only the others' keys left", || async {
-        (cluster.keys_on(&ALL).len() == 2).then_some(())
+        (cluster.keys_on(&ALL_NODES).len() == 2).then_some(())
     })
     .await;
-    let answer = get(&mut client, "orders/42").await;
-    assert!(matches!(answer.state, Some(State::Free(_))), "{answer:?}");
-    assert_eq!(answer.votes[0].state(), NodeVoteState::Other);
+    let response = get(&mut client, "orders/42").await;
+    assert!(matches!(response.state, Some(State::Free(_))), "{response:?}");
+    assert_eq!(response.votes[0].state(), NodeVoteState::Other);
 }
 
 #[tokio::test]
 async fn get_reports_unresponsive_nodes() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
     granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
 
     cluster.nodes[1].pause();
-    let answer = get(&mut client, "orders/42").await;
-    assert!(matches!(answer.state, Some(State::Held(_))), "two of three answered: {answer:?}");
-    assert_eq!(answer.votes[1].state(), NodeVoteState::Unknown, "{answer:?}");
-    assert_contains(&answer.votes[1].detail, &["timeout"]);
+    let response = get(&mut client, "orders/42").await;
+    assert!(matches!(response.state, Some(State::Held(_))), "two of three answered: {response:?}");
+    assert_eq!(response.votes[1].state(), NodeVoteState::Unknown, "{response:?}");
+    assert_contains(&response.votes[1].detail, &["timeout"]);
+
     cluster.nodes[2].pause();
     let status = client
         .get(proto::GetRequest { name: "orders/42".to_owned(), ..Default::default() })
@@ -319,16 +312,14 @@ async fn get_reports_unresponsive_nodes() {
 
 #[tokio::test]
 async fn a_release_does_not_overtake_a_renewal_of_its_lease_on_a_slow_node() {
-    let cluster = Cluster::start(3);
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
     let slow = FaultGate::in_front_of(cluster.nodes[2].port).await;
     let urls = [cluster.nodes[0].url(), cluster.nodes[1].url(), slow.url()];
-    let proxy = Proxy::start_without_counter_server(&urls, &["--nodes-timeout", "60s"]).await;
-    proxy.ready().await;
-    until("every node to vote", || async { (proxy.nodes().await.voting == 3).then_some(()) }).await;
+    let proxy = cluster.proxy().urls(&urls).flags(&["--nodes-timeout", "60s"]).start().await;
+
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
-            .await;
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
 
     // Keep a call in flight, so that the next operations are queued and sent as one batch.

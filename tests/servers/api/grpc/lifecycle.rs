@@ -20,22 +20,21 @@ async fn health(proxy: &Proxy, service: &str) -> ServingStatus {
     HealthClient::new(proxy.channel().await).check(request).await.unwrap().into_inner().status()
 }
 
+async fn wait_for_lock_service(proxy: &Proxy, status: ServingStatus) {
+    let what = format!("the lock service to be {status:?}");
+    until(&what, || async { (health(proxy, LOCK_SERVICE).await == status).then_some(()) }).await;
+}
+
 #[tokio::test]
 async fn health_distinguishes_liveness_from_readiness() {
-    let mut cluster = Cluster::start_short(3);
-    let proxy = Proxy::start_all_voting(&cluster, &SHORT_TTL).await;
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(3).patient().flags(&SHORT_TTL).start().await;
     assert_eq!(health(&proxy, "").await, ServingStatus::Serving);
-    until("the lock service to be ready", || async {
-        (health(&proxy, LOCK_SERVICE).await == ServingStatus::Serving).then_some(())
-    })
-    .await;
+    wait_for_lock_service(&proxy, ServingStatus::Serving).await;
 
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
-    until("the lock service to be unready", || async {
-        (health(&proxy, LOCK_SERVICE).await == ServingStatus::NotServing).then_some(())
-    })
-    .await;
+    wait_for_lock_service(&proxy, ServingStatus::NotServing).await;
     assert_eq!(
         health(&proxy, "").await,
         ServingStatus::Serving,
@@ -43,27 +42,25 @@ async fn health_distinguishes_liveness_from_readiness() {
     );
     assert_eq!(proxy.http_get("/livez").await.0, 200);
     assert_eq!(proxy.http_get("/readyz").await.0, 503);
+
     cluster.nodes[0].restart();
-    until("the lock service to be ready again", || async {
-        (health(&proxy, LOCK_SERVICE).await == ServingStatus::Serving).then_some(())
-    })
-    .await;
+    wait_for_lock_service(&proxy, ServingStatus::Serving).await;
 }
 
 #[tokio::test]
 async fn reflection_lists_the_services_in_both_versions() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
 
-    let ask = v1::server_reflection_request::MessageRequest::ListServices(String::new());
-    let request = v1::ServerReflectionRequest { host: String::new(), message_request: Some(ask) };
+    let query = v1::server_reflection_request::MessageRequest::ListServices(String::new());
+    let request = v1::ServerReflectionRequest { host: String::new(), message_request: Some(query) };
     let mut client =
-        v1::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
-    let answers =
+        v1::server_reflection_client::ServerReflectionClient::new(deployment.proxy.channel().await);
+    let responses =
         client.server_reflection_info(futures::stream::iter([request])).await.unwrap().into_inner();
-    let answer = answers.collect::<Vec<_>>().await.remove(0).unwrap();
+    let response = responses.collect::<Vec<_>>().await.remove(0).unwrap();
+
     let Some(v1::server_reflection_response::MessageResponse::ListServicesResponse(list)) =
-        answer.message_response
+        response.message_response
     else {
         panic!("no list");
     };
@@ -72,45 +69,48 @@ async fn reflection_lists_the_services_in_both_versions() {
         assert!(names.contains(service), "{service} is not in {names:?}");
     }
 
-    let ask = v1alpha::server_reflection_request::MessageRequest::FileContainingSymbol(
+    let query = v1alpha::server_reflection_request::MessageRequest::FileContainingSymbol(
         LOCK_SERVICE.to_owned(),
     );
     let request =
-        v1alpha::ServerReflectionRequest { host: String::new(), message_request: Some(ask) };
+        v1alpha::ServerReflectionRequest { host: String::new(), message_request: Some(query) };
     let list = v1alpha::server_reflection_request::MessageRequest::ListServices(String::new());
     let list =
         v1alpha::ServerReflectionRequest { host: String::new(), message_request: Some(list) };
-    let mut client =
-        v1alpha::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
-    let answers = client
+
+    let mut client = v1alpha::server_reflection_client::ServerReflectionClient::new(
+        deployment.proxy.channel().await,
+    );
+    let responses = client
         .server_reflection_info(futures::stream::iter([request, list]))
         .await
         .unwrap()
         .into_inner();
-    let answers: Vec<_> =
-        answers.map(|answer| answer.unwrap().message_response.unwrap()).collect().await;
-    use v1alpha::server_reflection_response::MessageResponse as Answer;
+    let responses: Vec<_> =
+        responses.map(|response| response.unwrap().message_response.unwrap()).collect().await;
+
+    use v1alpha::server_reflection_response::MessageResponse as Response;
     assert!(
-        matches!(&answers[0], Answer::FileDescriptorResponse(file) if !file.file_descriptor_proto.is_empty())
+        matches!(&responses[0], Response::FileDescriptorResponse(file) if !file.file_descriptor_proto.is_empty())
     );
-    let Answer::ListServicesResponse(list) = &answers[1] else { panic!("no list") };
+    let Response::ListServicesResponse(list) = &responses[1] else { panic!("no list") };
     let names: BTreeSet<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
-    assert!(names.contains(LOCK_SERVICE) && names.contains(OPERATOR_SERVICE), "{names:?}");
+    assert!(names.contains(LOCK_SERVICE), "{names:?}");
+    assert!(names.contains(OPERATOR_SERVICE), "{names:?}");
 }
 
 #[tokio::test]
 async fn shutdown_fails_waiters_and_leaves_none_of_their_keys() {
-    let cluster = Cluster::start(5);
-    let mut proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let other = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, mut proxy } = Deployment::nodes(5).patient().start().await;
+    let other = cluster.proxy().start().await;
     let mut client = other.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
-            .await;
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
 
     let mut health = HealthClient::new(proxy.channel().await);
     let mut states = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(states.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
+
     let mut waiting = tokio::task::JoinSet::new();
     for _ in 0..20 {
         let mut client = proxy.client().await;
@@ -118,17 +118,15 @@ async fn shutdown_fails_waiters_and_leaves_none_of_their_keys() {
             client.acquire(AcquireRequest { wait: seconds(600), ..request_for("orders/42") }).await
         });
     }
-    until("the waiters", || async {
-        (proxy.metric("redlock_waiters").await == 20.0).then_some(())
-    })
-    .await;
+    proxy.wait_for_metric("redlock_waiters", 20).await;
 
     proxy.process.signal(Signal::SIGTERM);
     assert_eq!(states.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
-    for answer in waiting.join_all().await {
-        let status = answer.unwrap_err();
+    for response in waiting.join_all().await {
+        let status = response.unwrap_err();
         assert_unavailable(&status, &["shutting down", "another"]);
     }
+
     // A watch has no end of its own.
     drop((states, health));
     assert_eq!(proxy.process.wait_for_exit().await.code(), Some(0));
@@ -139,13 +137,17 @@ async fn shutdown_fails_waiters_and_leaves_none_of_their_keys() {
 
 #[tokio::test]
 async fn shutdown_does_not_wait_past_the_drain_timeout() {
-    let cluster = Cluster::start(3);
-    let mut proxy = Proxy::start_all_voting(&cluster, &["--drain-timeout", "300ms"]).await;
+    let flags = ["--drain-timeout", "300ms"];
+    let mut deployment = Deployment::nodes(3).patient().flags(&flags).start().await;
+    let proxy = &mut deployment.proxy;
+
     let mut health = HealthClient::new(proxy.channel().await);
     let mut states = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(states.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
+
     proxy.process.signal(Signal::SIGTERM);
     assert_eq!(states.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
+
     // Neither the stream nor the connection ends by itself.
     assert_eq!(proxy.process.wait_for_exit().await.code(), Some(0));
     drop(states);
@@ -153,10 +155,12 @@ async fn shutdown_does_not_wait_past_the_drain_timeout() {
 
 #[tokio::test]
 async fn shutdown_waits_for_pending_releases() {
-    let mut cluster = Cluster::start(3).with_counter_server();
+    let mut cluster = Deployment::nodes(3).counter_server().patient().bootstrap().await;
+
     for round in 0..5 {
         let flags = ["--threads", "4", "--drain-timeout", "60s"];
-        let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
+        let mut proxy = cluster.proxy().flags(&flags).start().await;
+
         // Without a token there is no grant: every key that an acquire sets has to be deleted
         // again.
         cluster.counter_mut().kill();
@@ -164,19 +168,20 @@ async fn shutdown_waits_for_pending_releases() {
             (proxy.http_get("/readyz").await.0 == 503).then_some(())
         })
         .await;
+
         let mut calls = tokio::task::JoinSet::new();
         for caller in 0..32 {
             let mut client = proxy.client().await;
             calls.spawn(async move {
-                let mut answered = 0;
+                let mut refusals = 0;
                 loop {
                     let request = AcquireRequest {
                         ttl: seconds(240),
-                        ..request_for(&format!("{round}/{caller}/{answered}"))
+                        ..request_for(&format!("{round}/{caller}/{refusals}"))
                     };
                     match client.acquire(request).await {
-                        Err(status) if status.message().contains("token") => answered += 1,
-                        Err(_) => return answered,
+                        Err(status) if status.message().contains("token") => refusals += 1,
+                        Err(_) => return refusals,
                         Ok(_) => panic!("a grant without a token"),
                     }
                 }
@@ -186,10 +191,12 @@ async fn shutdown_waits_for_pending_releases() {
             (proxy.metric("redlock_fencing_unavailable_total").await > 50.0).then_some(())
         })
         .await;
+
         proxy.process.signal(Signal::SIGTERM);
         assert_eq!(proxy.process.wait_for_exit().await.code(), Some(0));
         assert!(calls.join_all().await.iter().sum::<u32>() > 0);
         cluster.wait_for_no_keys().await;
+
         cluster.counter_mut().restart();
     }
 }
@@ -197,8 +204,9 @@ async fn shutdown_waits_for_pending_releases() {
 #[tokio::test]
 async fn signal_right_after_startup_exits_cleanly() {
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
-        let nobody = format!("redis://127.0.0.1:{}", free_port());
-        let mut proxy = Proxy::start_unready(std::slice::from_ref(&nobody), &nobody, &[]).await;
+        let urls = [format!("redis://127.0.0.1:{}", free_port())];
+        let mut proxy = Proxy::builder().urls(&urls).counter_url(&urls[0]).patient().spawn().await;
+
         proxy.process.signal(signal);
         assert_eq!(proxy.process.wait_for_exit().await.code(), Some(0));
     }
@@ -206,14 +214,11 @@ async fn signal_right_after_startup_exits_cleanly() {
 
 #[tokio::test]
 async fn leases_survive_the_shutdown_of_their_proxy() {
-    let cluster = Cluster::start(3);
-    let mut proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let other = Proxy::start_all_voting(&cluster, &[]).await;
-    let held = granted(
-        &mut proxy.client().await,
-        AcquireRequest { ttl: seconds(240), ..request_for("orders/42") },
-    )
-    .await;
+    let Deployment { cluster, mut proxy } = Deployment::nodes(3).patient().start().await;
+    let other = cluster.proxy().start().await;
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let held = granted(&mut proxy.client().await, request).await;
+
     proxy.process.signal(Signal::SIGINT);
     assert_eq!(proxy.process.wait_for_exit().await.code(), Some(0));
 
@@ -228,10 +233,11 @@ async fn leases_survive_the_shutdown_of_their_proxy() {
 async fn reflection_describes_the_error_details() {
     use v1::server_reflection_request::MessageRequest::FileContainingSymbol;
     use v1::server_reflection_response::MessageResponse::FileDescriptorResponse;
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
+
+    let deployment = Deployment::nodes(1).patient().start().await;
     let mut client =
-        v1::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
+        v1::server_reflection_client::ServerReflectionClient::new(deployment.proxy.channel().await);
+
     for name in ["BadRequest", "RetryInfo", "ErrorInfo", "Status"] {
         let message_request = Some(FileContainingSymbol(format!("google.rpc.{name}")));
         let request = v1::ServerReflectionRequest { host: String::new(), message_request };
@@ -240,6 +246,7 @@ async fn reflection_describes_the_error_details() {
             .await
             .unwrap()
             .into_inner();
+
         let response = responses.message().await.unwrap().unwrap().message_response;
         assert!(matches!(response, Some(FileDescriptorResponse(_))), "{name}: {response:?}");
     }

@@ -1,4 +1,5 @@
 //! Tests the gRPC API against real Redis servers.
+
 mod bad_input;
 mod call_batch;
 mod connections;

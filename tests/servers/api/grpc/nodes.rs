@@ -11,7 +11,7 @@ async fn wait_for_node_state(proxy: &Proxy, node: &str, state: NodeState, fragme
     until(&format!("{node} to be {state:?} because {fragments:?}"), || async {
         let nodes = proxy.nodes().await.nodes;
         let node = nodes.into_iter().find(|status| status.node == node).expect("a configured node");
-        (node.state() == state && fragments.iter().all(|fact| node.detail.contains(fact)))
+        (node.state() == state && fragments.iter().all(|fragment| node.detail.contains(fragment)))
             .then_some(())
     })
     .await;
@@ -31,25 +31,30 @@ async fn one_server_under_two_addresses_votes_once() {
     for (alias, options) in [("localhost", &[] as &[&str]), ("127.0.0.2", &loopback)] {
         let mut nodes: Vec<Redis> = (0..3).map(|_| Redis::start(&[])).collect();
         nodes.push(Redis::start(options));
+
+        // A bootstrap would store node names, and the proxy would then refuse the second address
+        // for its name, before it compares run IDs.
         nodes.iter().for_each(|node| node.seed_membership(5));
-        let mut urls: Vec<String> = nodes.iter().map(Redis::url).collect();
+
         let twins = [nodes[3].address(), format!("{alias}:{}", nodes[3].port)];
+        let mut urls: Vec<String> = nodes.iter().map(Redis::url).collect();
         urls.push(format!("redis://{}", twins[1]));
-        let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
+        let flags = ["--nodes-names", &node_names(5), "--allow-unsafe", "same-server"];
+        let proxy = Proxy::builder().urls(&urls).patient().flags(&flags).spawn().await;
         proxy.ready().await;
-        wait_for_voting(&proxy, 4).await;
+        proxy.wait_for_voting(4).await;
 
         // Either address may connect first.
-        let (out, detail) = until("one of the twins to be left out", || async {
+        let (excluded, detail) = until("one of the twins to be left out", || async {
             let statuses = proxy.nodes().await.nodes;
             let mut unfit = statuses.into_iter().filter(|node| node.state() == NodeState::Unfit);
-            let out = unfit.next()?;
+            let excluded = unfit.next()?;
             assert!(unfit.next().is_none(), "both are left out");
-            Some((out.node, out.detail))
+            Some((excluded.node, excluded.detail))
         })
         .await;
-        let kept = twins.iter().find(|twin| **twin != out).unwrap();
-        assert!(twins.contains(&out), "{out}");
+        let kept = twins.iter().find(|twin| **twin != excluded).unwrap();
+        assert!(twins.contains(&excluded), "{excluded}");
         assert_contains(&detail, &[kept, "twice", "once"]);
 
         let mut client = proxy.client().await;
@@ -63,10 +68,11 @@ async fn one_server_under_two_addresses_votes_once() {
         for dead in &nodes[..2] {
             wait_for_node_state(&proxy, &dead.address(), NodeState::Down, &["refused"]).await;
         }
+
         let status = acquire_error(&mut client, request_for("orders/42")).await;
         assert_unavailable(
             &status,
-            &[&out, "same server", &nodes[0].address(), &nodes[1].address(), "refused"],
+            &[&excluded, "same server", &nodes[0].address(), &nodes[1].address(), "refused"],
         );
         until("no key left", || async {
             (nodes[2].keys().is_empty() && nodes[3].keys().is_empty()).then_some(())
@@ -75,64 +81,82 @@ async fn one_server_under_two_addresses_votes_once() {
     }
 }
 
-/// Asserts that a proxy with two healthy nodes and the unusable node `odd` grants locks, and
-/// reports `odd` in `state`.
-async fn assert_grants_without(odd: &Redis, url: &str, state: NodeState, fragments: &[&str]) {
-    let good = Cluster::start(2);
-    let urls = [good.urls(), vec![url.to_owned()]].concat();
-    let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
+/// Asserts that a proxy grants locks if the last of its three URLs is `url`, which leads to the
+/// server `unusable`, and that it reports that server in `state`.
+async fn assert_grants_without(
+    unusable: &Redis,
+    url: &str,
+    flags: &[&str],
+    state: NodeState,
+    fragments: &[&str],
+) {
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
+    let mut urls = cluster.urls();
+    urls[2] = url.to_owned();
+    let proxy = cluster.proxy().urls(&urls).flags(flags).spawn().await;
     proxy.ready().await;
-    wait_for_node_state(&proxy, &odd.address(), state, fragments).await;
-    wait_for_voting(&proxy, 2).await;
+
+    wait_for_node_state(&proxy, &unusable.address(), state, fragments).await;
+    proxy.wait_for_voting(2).await;
     let verbose = proxy.http_get("/readyz?verbose").await.1;
-    assert_contains(verbose.lines().find(|line| line.contains(&odd.address())).unwrap(), fragments);
+    assert_contains(
+        verbose.lines().find(|line| line.contains(&unusable.address())).unwrap(),
+        fragments,
+    );
 
     let mut client = proxy.client().await;
     let held = granted(&mut client, request_for("orders/42")).await;
     contended(&mut client, request_for("orders/42")).await;
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
-    good.wait_for_no_keys().await;
+    cluster.wait_for_no_keys().await;
 }
 
 #[tokio::test]
 async fn a_replica_is_left_out() {
     let master = Redis::start(&[]);
     let replica = Redis::start(&["--replicaof", "127.0.0.1", &master.port.to_string()]);
-    assert_grants_without(&replica, &replica.url(), NodeState::Unfit, &["replica", "masters"])
-        .await;
+
+    let flags = ["--allow-unsafe", "replica"];
+    let fragments = ["replica", "masters"];
+    assert_grants_without(&replica, &replica.url(), &flags, NodeState::Unfit, &fragments).await;
 }
 
 #[tokio::test]
 async fn a_server_in_cluster_mode_is_left_out() {
-    let odd = in_cluster_mode();
-    assert_grants_without(&odd, &odd.url(), NodeState::Unfit, &["cluster", "redis+cluster://"])
-        .await;
+    let server = in_cluster_mode();
+
+    let flags = ["--allow-unsafe", "cluster-mode"];
+    let fragments = ["cluster", "redis+cluster://"];
+    assert_grants_without(&server, &server.url(), &flags, NodeState::Unfit, &fragments).await;
 }
 
 #[tokio::test]
 async fn server_that_rejects_the_password_is_left_out() {
-    let odd = Redis::start_with_client(&PASSWORD, &["-a", "open-sesame"]);
-    assert_grants_without(&odd, &odd.url(), NodeState::Down, &["auth"]).await;
-    let wrong = format!("redis://:hush-hush@{}", odd.address());
-    assert_grants_without(&odd, &wrong, NodeState::Down, &["auth"]).await;
+    let unusable = Redis::start_with_client(&PASSWORD, &["-a", "open-sesame"]);
+    assert_grants_without(&unusable, &unusable.url(), &[], NodeState::Down, &["auth"]).await;
+
+    let wrong = format!("redis://:hush-hush@{}", unusable.address());
+    assert_grants_without(&unusable, &wrong, &[], NodeState::Down, &["auth"]).await;
 }
 
 #[tokio::test]
 async fn the_right_password_lets_a_node_vote() {
     let nodes = [(); 3].map(|()| Redis::start_with_client(&PASSWORD, &["-a", "open-sesame"]));
     let urls = nodes.iter().map(|node| format!("redis://:open-sesame@{}", node.address()));
-    let proxy = Proxy::start_without_counter_server(&urls.collect::<Vec<_>>(), &[]).await;
-    proxy.ready().await;
-    wait_for_voting(&proxy, 3).await;
+    let builder = Proxy::builder().urls(&Vec::from_iter(urls)).patient();
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
+
     granted(&mut proxy.client().await, request_for("orders/42")).await;
-    let shown = format!("{:?} {}", proxy.nodes().await, proxy.scrape().await);
-    assert!(!shown.contains("open-sesame") && !proxy.log().contains("open-sesame"));
+
+    let output = format!("{:?} {}", proxy.nodes().await, proxy.scrape().await);
+    assert!(!output.contains("open-sesame"));
+    assert!(!proxy.log().contains("open-sesame"));
 }
 
 #[tokio::test]
 async fn wrong_type_key_counts_as_one_refusal() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
     cluster.nodes[0].cli(&["LPUSH", "lock:orders/42", "not a lock"]);
 
@@ -156,21 +180,25 @@ async fn wrong_type_key_counts_as_one_refusal() {
 
 #[tokio::test]
 async fn no_quorum_error_lists_every_nodes_reply() {
+    let cluster = Deployment::nodes(7).patient().named_nodes().bootstrap().await;
+    let wrong_type = &cluster.nodes[2];
+    let hung = &cluster.nodes[3];
+
+    // The proxy's URLs for the last three nodes lead to unusable servers.
     let master = Redis::start(&[]);
-    let (good, better) = (Redis::start(&[]), Redis::start(&[]));
-    let typed = Redis::start(&[]);
-    let hung = Redis::start(&[]);
     let replica = Redis::start(&["--replicaof", "127.0.0.1", &master.port.to_string()]);
     let clustered = in_cluster_mode();
-    let locked = Redis::start_with_client(&PASSWORD, &["-a", "open-sesame"]);
-    let nodes = [&good, &better, &typed, &hung, &replica, &clustered, &locked];
-    let mut urls: Vec<String> = nodes.map(Redis::url).into();
-    urls[6] = format!("redis://:hush-hush@{}", locked.address());
+    let protected = Redis::start_with_client(&PASSWORD, &["-a", "open-sesame"]);
+    let nodes =
+        [&cluster.nodes[0], &cluster.nodes[1], wrong_type, hung, &replica, &clustered, &protected];
+    let mut urls = nodes.map(Redis::url);
+    urls[6] = format!("redis://:hush-hush@{}", protected.address());
     let addresses = nodes.map(Redis::address);
-    nodes[..4].iter().for_each(|node| node.seed_membership(7));
-    let proxy = Proxy::start_without_counter_server(&urls, &["--nodes-timeout", "3s"]).await;
-    wait_for_voting(&proxy, 4).await;
-    typed.cli(&["LPUSH", "lock:orders/42", "not a lock"]);
+
+    let flags = ["--nodes-timeout", "3s", "--allow-unsafe", "replica,cluster-mode"];
+    let proxy = cluster.proxy().urls(&urls).flags(&flags).spawn().await;
+    proxy.wait_for_voting(4).await;
+    wrong_type.cli(&["LPUSH", "lock:orders/42", "not a lock"]);
     for unfit in [&addresses[4], &addresses[5]] {
         wait_for_node_state(&proxy, unfit, NodeState::Unfit, &[]).await;
     }
@@ -181,36 +209,39 @@ async fn no_quorum_error_lists_every_nodes_reply() {
     let request = AcquireRequest { ttl: seconds(120), ..request_for("orders/42") };
     let status = acquire_error(&mut client, request.clone()).await;
     assert_unavailable(&status, &["4 of 7"]);
+
     let expected = [
-        ("good", "yes"),
-        ("better", "yes"),
-        ("typed", "wrong type"),
+        ("first healthy", "yes"),
+        ("second healthy", "yes"),
+        ("wrong type", "wrong type"),
         ("hung", "timeout"),
         ("replica", "replica"),
         ("clustered", "redis+cluster://"),
-        ("locked", "auth"),
+        ("protected", "auth"),
     ];
     let details = status.get_details_error_info().expect("google.rpc.ErrorInfo").metadata;
     assert_eq!(details.len(), addresses.len());
-    for (address, (node, fact)) in addresses.iter().zip(expected) {
+    for (address, (node, fragment)) in addresses.iter().zip(expected) {
         let line = status
             .message()
             .lines()
             .find(|line| line.contains(address))
             .unwrap_or_else(|| panic!("no line for {node}"));
-        assert_contains(line, &[fact]);
-        assert_contains(&details[address], &[fact]);
+        assert_contains(line, &[fragment]);
+        assert_contains(&details[address], &[fragment]);
     }
-    let shown = format!("{status:?} {}", proxy.log());
-    assert!(!shown.contains("hush-hush"), "{shown}");
+
+    let output = format!("{status:?} {}", proxy.log());
+    assert!(!output.contains("hush-hush"), "{output}");
 
     // While the node is known to be unresponsive, the same error is returned immediately.
     let status = acquire_error(&mut client, request).await;
     assert_unavailable(&status, &[&addresses[3], "timeout"]);
-    until("no key on the good nodes", || async {
-        (good.keys().is_empty() && better.keys().is_empty()).then_some(())
+    until("no key on the healthy nodes", || async {
+        cluster.keys_on(&[0, 1]).is_empty().then_some(())
     })
     .await;
+
     hung.resume();
     until("no key on the hung node", || async { hung.keys().is_empty().then_some(()) }).await;
     wait_for_node_state(&proxy, &addresses[3], NodeState::Up, &[]).await;
@@ -218,14 +249,15 @@ async fn no_quorum_error_lists_every_nodes_reply() {
 
 #[tokio::test]
 async fn master_demoted_to_replica_is_reported_and_cannot_grant() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
+
     let master = Redis::start(&[]);
     let port = master.port.to_string();
     for node in &cluster.nodes[1..] {
         node.cli(&["REPLICAOF", "127.0.0.1", &port]);
     }
+
     let status = acquire_error(&mut client, request_for("orders/42")).await;
     assert_unavailable(
         &status,
@@ -236,16 +268,22 @@ async fn master_demoted_to_replica_is_reported_and_cannot_grant() {
 
 #[tokio::test]
 async fn a_proxy_starts_without_a_quorum_and_serves_when_there_is_one() {
-    let mut cluster = Cluster::start_short(5);
+    let mut cluster = Deployment::nodes(5).patient().flags(&SHORT_TTL).bootstrap().await;
+    let id = cluster.wait_for_id().await;
     for node in &mut cluster.nodes[2..] {
         node.kill();
     }
     let addresses: Vec<String> = cluster.nodes.iter().map(Redis::address).collect();
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &SHORT_TTL).await;
-    wait_for_voting(&proxy, 2).await;
+
+    // Without a configured cluster ID, a proxy uses no node until it reaches a quorum.
+    let proxy_without_id = cluster.proxy().spawn().await;
+    let proxy = cluster.proxy().flags(&["--nodes-cluster-id", &id]).spawn().await;
+    proxy.wait_for_voting(2).await;
     for dead in &addresses[2..] {
         wait_for_node_state(&proxy, dead, NodeState::Down, &["refused"]).await;
     }
+
+    assert_eq!(proxy_without_id.http_get("/readyz").await.0, 503);
     let (code, text) = proxy.http_get("/readyz?verbose").await;
     assert_eq!(code, 503);
     assert_contains(
@@ -262,24 +300,26 @@ async fn a_proxy_starts_without_a_quorum_and_serves_when_there_is_one() {
     until("no key left", || async { cluster.keys_on(&[0, 1]).is_empty().then_some(()) }).await;
 
     cluster.nodes[2].restart();
-    let held =
-        granted(&mut client, AcquireRequest { wait: seconds(120), ..request_for("orders/42") })
-            .await;
+    let request = AcquireRequest { wait: seconds(120), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
     assert!(is_held(&mut client, &held.lock_id).await);
+
+    proxy_without_id.ready().await;
+    granted(&mut proxy_without_id.client().await, request_for("orders/43")).await;
 }
 
 #[tokio::test]
 async fn check_renew_and_release_fail_without_a_quorum() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
-            .await;
+
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
     until("the lock on every node", || async {
         (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(())
     })
     .await;
+
     cluster.nodes[0].pause();
     cluster.nodes[1].pause();
 
@@ -297,12 +337,14 @@ async fn check_renew_and_release_fail_without_a_quorum() {
         .release(proto::ReleaseRequest { lock_id: lock_id.clone(), ..Default::default() })
         .await
         .map(drop);
+
     for status in [check, renew, release].map(Result::unwrap_err) {
         assert_unavailable(
             &status,
             &[&cluster.nodes[0].address(), &cluster.nodes[1].address(), "timeout"],
         );
     }
+
     // An unconfirmed release still takes effect when the nodes resume.
     cluster.nodes[0].resume();
     cluster.nodes[1].resume();

@@ -55,10 +55,11 @@ async fn acquire_and_release(
     client: &mut LockServiceClient<Channel>,
     name: String,
 ) -> Result<(), String> {
-    let answer = client.acquire(request_for(&name)).await.map_err(|status| status.to_string())?;
-    let Some(Outcome::Granted(grant)) = answer.into_inner().outcome else {
+    let response = client.acquire(request_for(&name)).await.map_err(|status| status.to_string())?;
+    let Some(Outcome::Granted(grant)) = response.into_inner().outcome else {
         return Err(format!("{name} is contended"));
     };
+
     let release = client
         .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
         .await;
@@ -66,15 +67,21 @@ async fn acquire_and_release(
 }
 
 /// Runs one round of the workload, ignoring errors.
-async fn one_round(greed: NoisyWorkload, proxy: SocketAddr, client: &LockServiceClient<Channel>) {
-    match greed {
+async fn run_round(
+    workload: NoisyWorkload,
+    proxy: SocketAddr,
+    client: &LockServiceClient<Channel>,
+) {
+    match workload {
         NoisyWorkload::Nothing => tokio::time::sleep(Duration::from_millis(10)).await,
+
         NoisyWorkload::Lists => {
             let lists = (0..32).map(|_| client.clone()).map(|mut client| async move {
                 client.list(ListRequest { page_size: 1_000, ..Default::default() }).await.map(drop)
             });
             join_all(lists).await;
         }
+
         NoisyWorkload::Unfinished => {
             let requests = connect(proxy, NOISY_CLIENT_ADDRESS, 65_535).await;
             join_all(
@@ -83,6 +90,7 @@ async fn one_round(greed: NoisyWorkload, proxy: SocketAddr, client: &LockService
             )
             .await;
         }
+
         NoisyWorkload::Waits => {
             let waits = (0..1_000).map(|_| client.clone()).map(|mut client| async move {
                 let wait = proto::AcquireRequest { wait: seconds(60), ..request_for("held/0") };
@@ -92,6 +100,7 @@ async fn one_round(greed: NoisyWorkload, proxy: SocketAddr, client: &LockService
             });
             join_all(waits).await;
         }
+
         NoisyWorkload::Locks => {
             let locks = (0..100).map(|number| (number, client.clone()));
             join_all(locks.map(|(number, mut client)| async move {
@@ -103,58 +112,65 @@ async fn one_round(greed: NoisyWorkload, proxy: SocketAddr, client: &LockService
 }
 
 /// Runs the workload on a low-priority thread until the returned sender is dropped.
-fn spawn_noisy_client(greed: NoisyWorkload, proxy: SocketAddr) -> oneshot::Sender<()> {
-    let (stop_on_drop, ended) = oneshot::channel();
+fn spawn_noisy_client(workload: NoisyWorkload, proxy: SocketAddr) -> oneshot::Sender<()> {
+    let (stop_on_drop, stopped) = oneshot::channel();
     std::thread::spawn(move || {
         let thread = nix::unistd::gettid().to_string();
-        assert!(
-            Command::new("renice")
-                .args(["-n", "19", "-p", &thread])
-                .output()
-                .unwrap()
-                .status
-                .success()
-        );
+        let renice = Command::new("renice").args(["-n", "19", "-p", &thread]).output().unwrap();
+        assert!(renice.status.success());
+
         let rounds = async {
             let client = client_from(proxy, NOISY_CLIENT_ADDRESS).await;
             loop {
-                one_round(greed, proxy, &client).await;
+                run_round(workload, proxy, &client).await;
             }
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             tokio::select! {
                 () = rounds => {}
-                _ = ended => {}
+                _ = stopped => {}
             }
         });
     });
+
     stop_on_drop
 }
 
-/// Starts a proxy. `make prove-greed` sets `GREED_AT` to measure a production build instead of the
-/// test build.
-async fn start(cluster: &Cluster) -> Proxy {
-    let Some(program) = std::env::var_os("GREED_AT") else {
-        return Proxy::start_all_voting(cluster, &[]).await;
-    };
-    let proxy = Proxy::start_version(Path::new(&program), cluster).await;
-    until("every node to vote", || async { (proxy.nodes().await.voting == 3).then_some(()) }).await;
-    proxy
+/// Starts a deployment that holds a thousand locks. `make prove-greed` sets `GREED_AT` to measure a
+/// production build instead of the test build.
+async fn start_with_locks() -> Deployment {
+    let program = std::env::var_os("GREED_AT").unwrap_or_else(|| PROGRAM.into());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let proxy = cluster.proxy().program(Path::new(&program)).start().await;
+
+    let mut client = proxy.client().await;
+    for number in 0..1_000 {
+        let name = format!("held/{number}");
+        let request = proto::AcquireRequest { ttl: seconds(290), ..request_for(&name) };
+        granted(&mut client, request).await;
+    }
+
+    Deployment { cluster, proxy }
 }
 
-/// Runs acquire/release cycles for `span`, at least 20 of them, and returns their durations in
+/// Runs acquire/release cycles for `duration`, at least 20 of them, and returns their latencies in
 /// ascending order.
-async fn times(modest: &mut LockServiceClient<Channel>, span: Duration) -> Vec<Duration> {
-    let (mut times, began) = (Vec::new(), Instant::now());
-    while began.elapsed() < span || times.len() < 20 {
-        let asked = Instant::now();
-        acquire_and_release(modest, format!("modest/{}", times.len())).await.unwrap();
-        times.push(asked.elapsed());
+async fn measure_latencies(
+    quiet_client: &mut LockServiceClient<Channel>,
+    duration: Duration,
+) -> Vec<Duration> {
+    let mut latencies = Vec::new();
+    let started = Instant::now();
+    while started.elapsed() < duration || latencies.len() < 20 {
+        let cycle_started = Instant::now();
+        acquire_and_release(quiet_client, format!("modest/{}", latencies.len())).await.unwrap();
+        latencies.push(cycle_started.elapsed());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    times.sort_unstable();
-    times
+
+    latencies.sort_unstable();
+    latencies
 }
 
 /// All processes share this machine. As a baseline for that effect, the noisy client first targets
@@ -162,37 +178,27 @@ async fn times(modest: &mut LockServiceClient<Channel>, span: Duration) -> Vec<D
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn noisy_client_does_not_starve_others() {
-    let span = Duration::from_millis(
+    let duration = Duration::from_millis(
         std::env::var("GREED_MS").map_or(150, |ms| ms.parse().expect("GREED_MS is a number")),
     );
-    let clusters = [Cluster::start(3), Cluster::start(3)];
-    let [proxy, other] = [start(&clusters[0]).await, start(&clusters[1]).await];
-    for proxy in [&proxy, &other] {
-        let mut client = proxy.client().await;
-        for number in 0..1_000 {
-            granted(
-                &mut client,
-                proto::AcquireRequest {
-                    ttl: seconds(290),
-                    ..request_for(&format!("held/{number}"))
-                },
-            )
-            .await;
-        }
-    }
-    let mut modest = client_from(proxy.grpc, "127.0.0.2").await;
+    let measured = start_with_locks().await;
+    let baseline = start_with_locks().await;
+    let mut quiet_client = client_from(measured.proxy.grpc, "127.0.0.2").await;
+
     println!(
         "| a greedy client makes | at another proxy: median | 99 % | at the same: median | 99 % |"
     );
     println!("| --- | --- | --- | --- | --- |");
-    for greed in WORKLOADS {
-        let mut row = format!("| {greed:?} |");
-        for place in [&other, &proxy] {
-            let greedy = spawn_noisy_client(greed, place.grpc);
-            let times = times(&mut modest, span).await;
-            drop(greedy);
-            let (middle, most) = (times[times.len() / 2], times[times.len() * 99 / 100]);
-            row += &format!(" {middle:.1?} | {most:.1?} |");
+    for workload in WORKLOADS {
+        let mut row = format!("| {workload:?} |");
+        for target in [&baseline.proxy, &measured.proxy] {
+            let noisy_client = spawn_noisy_client(workload, target.grpc);
+            let latencies = measure_latencies(&mut quiet_client, duration).await;
+            drop(noisy_client);
+
+            let median = latencies[latencies.len() / 2];
+            let p99 = latencies[latencies.len() * 99 / 100];
+            row += &format!(" {median:.1?} | {p99:.1?} |");
         }
         println!("{row}");
     }

@@ -20,7 +20,7 @@ async fn renew_batch(proxy: &Proxy, lock_ids: &[&str]) -> Result<Vec<Outcome>, S
     Ok(response.into_inner().results.into_iter().map(|result| result.outcome.unwrap()).collect())
 }
 
-async fn lock(proxy: &Proxy, name: &str) -> String {
+async fn acquire_lock(proxy: &Proxy, name: &str) -> String {
     let request = redlockd::proto::AcquireRequest { ttl: seconds(100), ..request_for(name) };
     granted(&mut proxy.client().await, request).await.lock_id
 }
@@ -28,11 +28,13 @@ async fn lock(proxy: &Proxy, name: &str) -> String {
 #[tokio::test]
 async fn each_renewal_has_its_own_result_in_request_order() {
     for nodes in [3, 5] {
-        let cluster = Cluster::start(nodes);
-        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-        let (held, released) = (lock(&proxy, "held").await, lock(&proxy, "released").await);
+        let Deployment { cluster, proxy } = Deployment::nodes(nodes).patient().start().await;
+        let held = acquire_lock(&proxy, "held").await;
+        let released = acquire_lock(&proxy, "released").await;
         release(&mut proxy.client().await, &released).await;
+
         let results = renew_batch(&proxy, &[&released, "nonsense", &held, &held]).await.unwrap();
+
         let [
             Outcome::Lost(_),
             Outcome::Failed(invalid),
@@ -45,33 +47,35 @@ async fn each_renewal_has_its_own_result_in_request_order() {
         assert_eq!(invalid.code, Code::InvalidArgument as u32);
         assert_contains(&invalid.message, &["lock_id"]);
         assert!(std_duration(renewed.validity).as_secs() > 100, "{renewed:?}");
-        assert!(
-            cluster.nodes.iter().filter(|node| node.pttl("held") > Some(100_000)).count()
-                > nodes / 2
-        );
+
+        let extended = cluster.nodes.iter().filter(|node| node.pttl("held") > Some(100_000));
+        assert!(extended.count() > nodes / 2);
         assert_eq!(proxy.metric_sum("redlock_requests_total", "rpc=\"Renew\"").await, 4.0);
     }
 }
 
 #[tokio::test]
 async fn renewals_without_a_quorum_fail_with_a_retry_delay() {
-    let mut cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let held = lock(&proxy, "held").await;
+    let Deployment { mut cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let held = acquire_lock(&proxy, "held").await;
+
     cluster.nodes[..2].iter_mut().for_each(Redis::kill);
     let results = renew_batch(&proxy, &[&held]).await.unwrap();
+
     let [Outcome::Failed(failed)] = &results[..] else { panic!("{results:?}") };
-    assert_eq!((failed.code, failed.retry_after.is_some()), (Code::Unavailable as u32, true));
+    assert_eq!(failed.code, Code::Unavailable as u32);
+    assert!(failed.retry_after.is_some());
     assert_eq!(failed.reason, "NO_QUORUM");
     assert!(!failed.message.contains(&held));
 }
 
 #[tokio::test]
 async fn a_batch_has_at_most_256_renewals() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let held = lock(&proxy, "held").await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let held = acquire_lock(&proxy, "held").await;
+
     assert_eq!(renew_batch(&proxy, &[]).await.unwrap(), []);
+
     for (too_large, cause) in
         [(vec![&*held; 257], "256"), (vec![&*"x".repeat(1_000); 100], "65536")]
     {
@@ -83,6 +87,7 @@ async fn a_batch_has_at_most_256_renewals() {
         cluster.nodes.iter().all(|node| node.pttl("held") <= Some(100_000)),
         "a rejected batch renews nothing"
     );
+
     let results = renew_batch(&proxy, &[&*held; 256]).await.unwrap();
     assert_eq!(results.iter().filter(|result| matches!(result, Outcome::Renewed(_))).count(), 256);
 }
@@ -90,10 +95,11 @@ async fn a_batch_has_at_most_256_renewals() {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn one_client_cannot_use_the_capacity_that_is_reserved_for_others() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-inflight", "3"]).await;
-    let held = lock(&proxy, "held").await;
+    let flags = ["--limits-max-inflight", "3"];
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().flags(&flags).start().await;
+    let held = acquire_lock(&proxy, "held").await;
     let other = connect(proxy.grpc, "127.0.0.2", 65_535).await;
+
     // An admitted renewal of this lock ID fails at once with INVALID_ARGUMENT.
     let invalid = RenewBatchRequest { renewals: vec![RenewRequest::default()] };
     let code_for_other = || async {
@@ -104,19 +110,23 @@ async fn one_client_cannot_use_the_capacity_that_is_reserved_for_others() {
     let is_full = || async {
         failure_code(renew_batch(&proxy, &[""]).await.unwrap().first()) == Code::ResourceExhausted
     };
+
     cluster.nodes.iter().for_each(Redis::pause);
-    let greedy = async {
+    let noisy_client = async {
         loop {
             renew_batch(&proxy, &[&*held; 3]).await.unwrap();
         }
     };
     let checks = until("the first client to use all its capacity", || async {
-        let (before, code, after) = (is_full().await, code_for_other().await, is_full().await);
-        (before && after).then_some(code)
+        let was_full = is_full().await;
+        let code = code_for_other().await;
+        let is_still_full = is_full().await;
+        (was_full && is_still_full).then_some(code)
     });
+
     tokio::select! {
         code = checks => assert_eq!(code, Code::InvalidArgument),
-        () = greedy => {}
+        () = noisy_client => {}
     }
 }
 

@@ -16,29 +16,22 @@ fn spawn_acquire(
 ) -> tokio::task::JoinHandle<Result<proto::acquire_response::Outcome, Status>> {
     let mut client = client.clone();
     tokio::spawn(async move {
-        client.acquire(request).await.map(|answer| answer.into_inner().outcome.unwrap())
+        client.acquire(request).await.map(|response| response.into_inner().outcome.unwrap())
     })
-}
-
-/// Waits until `count` callers wait for a lock.
-async fn wait_for_waiters(proxy: &Proxy, count: usize) {
-    until("the waiters", || async {
-        (proxy.metric("redlock_waiters").await == count as f64).then_some(())
-    })
-    .await;
 }
 
 #[tokio::test]
 async fn waiter_acquires_the_lock_when_it_is_released() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(5).patient().start().await;
+    let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
-    let first =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
-            .await;
+
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let first = granted(&mut client, request).await;
+
     let waiting =
         spawn_acquire(&client, AcquireRequest { wait: seconds(200), ..request_for("orders/42") });
-    wait_for_waiters(&proxy, 1).await;
+    proxy.wait_for_metric("redlock_waiters", 1).await;
     assert!(!waiting.is_finished());
 
     assert_eq!(release(&mut client, &first.lock_id).await, ReleaseOutcome::Released);
@@ -49,23 +42,22 @@ async fn waiter_acquires_the_lock_when_it_is_released() {
         }
         proto::acquire_response::Outcome::Contended(contended) => panic!("{contended:?}"),
     }
-    wait_for_waiters(&proxy, 0).await;
+    proxy.wait_for_metric("redlock_waiters", 0).await;
 }
 
 #[tokio::test]
 async fn expired_wait_returns_the_current_holder() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut client = proxy.client().await;
-    granted(
-        &mut client,
-        AcquireRequest { ttl: seconds(240), owner: "ann".to_owned(), ..request_for("orders/42") },
-    )
-    .await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let mut client = deployment.proxy.client().await;
+
+    let request =
+        AcquireRequest { ttl: seconds(240), owner: "ann".to_owned(), ..request_for("orders/42") };
+    granted(&mut client, request).await;
+
     let started = Instant::now();
-    let refused =
-        contended(&mut client, AcquireRequest { wait: millis(700), ..request_for("orders/42") })
-            .await;
+    let request = AcquireRequest { wait: millis(700), ..request_for("orders/42") };
+    let refused = contended(&mut client, request).await;
+
     assert!(started.elapsed() >= Duration::from_millis(700), "{:?}", started.elapsed());
     assert_eq!(refused.owner, "ann");
     assert!(std_duration(refused.retry_after) > Duration::from_secs(60));
@@ -73,12 +65,10 @@ async fn expired_wait_returns_the_current_holder() {
 
 #[tokio::test]
 async fn proxy_enforces_the_client_deadline_and_leaves_no_lock() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
-    let first =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
-            .await;
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let first = granted(&mut client, request).await;
 
     // On a busy machine, the client may cancel the call before the proxy's response arrives. Retry
     // in that case.
@@ -93,22 +83,24 @@ async fn proxy_enforces_the_client_deadline_and_leaves_no_lock() {
         }
     })
     .await;
+
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
     assert_contains(status.message(), &["deadline"]);
     let counted =
         proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"deadline_exceeded\"}").await;
     assert!(counted >= 1.0);
 
-    wait_for_waiters(&proxy, 0).await;
+    proxy.wait_for_metric("redlock_waiters", 0).await;
     assert_eq!(release(&mut client, &first.lock_id).await, ReleaseOutcome::Released);
     cluster.wait_for_no_keys().await;
 }
 
 #[tokio::test]
 async fn a_deadline_in_the_middle_of_the_votes_leaves_no_key() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-timeout", "30s"]).await;
+    let flags = ["--nodes-timeout", "30s"];
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().flags(&flags).start().await;
     let client = proxy.client().await;
+
     // One node votes, two are silent for longer than the deadline.
     cluster.nodes[1].pause();
     cluster.nodes[2].pause();
@@ -117,6 +109,7 @@ async fn a_deadline_in_the_middle_of_the_votes_leaves_no_key() {
     request.set_timeout(Duration::from_millis(600));
     let status = client.clone().acquire(request).await.unwrap_err();
     assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status:?}");
+
     // The client cancels the call at the same deadline, and either timer can fire first.
     until("the answer to be counted", || async {
         let mut counted = 0.0;
@@ -127,6 +120,7 @@ async fn a_deadline_in_the_middle_of_the_votes_leaves_no_key() {
         (counted == 1.0).then_some(())
     })
     .await;
+
     // The SET is still in the nodes' socket buffers. They run it, and then the release.
     cluster.nodes[1].resume();
     cluster.nodes[2].resume();
@@ -136,12 +130,10 @@ async fn a_deadline_in_the_middle_of_the_votes_leaves_no_key() {
 
 #[tokio::test]
 async fn a_retry_with_a_higher_attempt_replaces_the_lock_and_no_other_does() {
-    let cluster = Cluster::start(5);
-    let proxies = [
-        Proxy::start_all_voting(&cluster, &[]).await,
-        Proxy::start_all_voting(&cluster, &[]).await,
-    ];
-    let (mut client, mut elsewhere) = (proxies[0].client().await, proxies[1].client().await);
+    let cluster = Deployment::nodes(5).patient().bootstrap().await;
+    let proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
+    let mut client = proxies[0].client().await;
+    let mut elsewhere = proxies[1].client().await;
     let request = |attempt| AcquireRequest {
         request_id: b"0f8fad5b-d9cb-469f-a165-70867728950e".to_vec().into(),
         attempt,
@@ -165,6 +157,7 @@ async fn a_retry_with_a_higher_attempt_replaces_the_lock_and_no_other_does() {
     for attempt in [1, 2, 3] {
         contended(&mut client, request(attempt)).await;
     }
+
     // A different request ID, or the same ID for another name, is a separate request.
     let other = AcquireRequest { request_id: vec![7; 16].into(), ..request(9) };
     contended(&mut client, other).await;
@@ -186,8 +179,7 @@ async fn a_retry_with_a_higher_attempt_replaces_the_lock_and_no_other_does() {
 
 #[tokio::test]
 async fn a_retry_does_not_shorten_the_keys() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
     let request = |attempt, ttl| AcquireRequest {
         request_id: vec![1; 16].into(),
@@ -195,73 +187,63 @@ async fn a_retry_does_not_shorten_the_keys() {
         ttl: seconds(ttl),
         ..request_for("orders/42")
     };
+
     granted(&mut client, request(1, 240)).await;
     until("the lock on every node", || async {
         (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(())
     })
     .await;
+
     let second = granted(&mut client, request(2, 20)).await;
     assert!(std_duration(second.validity) < Duration::from_secs(20));
+
     proxy.idle().await;
     for node in &cluster.nodes {
         assert!(node.pttl("orders/42").unwrap() > 60_000);
     }
 }
 
-fn assert_exhausted(status: &Status, words: &[&str]) {
+fn assert_exhausted(status: &Status, fragments: &[&str]) {
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
     let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
     assert!(delay.is_some_and(|delay| delay > Duration::ZERO), "{status:?}");
-    assert_contains(status.message(), words);
+    assert_contains(status.message(), fragments);
 }
 
 #[tokio::test]
 async fn too_many_requests_are_refused_and_served_again_later() {
-    let cluster = Cluster::start(3);
-    let other = Proxy::start_all_voting(&cluster, &[]).await;
-    let proxy = Proxy::start_all_voting(
-        &cluster,
-        &["--limits-max-inflight", "1", "--nodes-timeout", "30s"],
-    )
-    .await;
-    let held = granted(
-        &mut other.client().await,
-        AcquireRequest { ttl: seconds(240), ..request_for("orders/42") },
-    )
-    .await;
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let other = cluster.proxy().start().await;
+    let flags = ["--limits-max-inflight", "1", "--nodes-timeout", "30s"];
+    let proxy = cluster.proxy().flags(&flags).start().await;
+
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let held = granted(&mut other.client().await, request).await;
 
     let mut client = proxy.client().await;
     // An acquire waits for a quorum for half of its TTL.
     cluster.nodes[..2].iter().for_each(Redis::pause);
     let slow =
         spawn_acquire(&client, AcquireRequest { ttl: seconds(280), ..request_for("orders/44") });
-    until("a request", || async {
-        (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(())
-    })
-    .await;
+    proxy.wait_for_metric("redlock_inflight_requests", 1).await;
+
     let refused = acquire_error(&mut client, request_for("orders/43")).await;
     assert_exhausted(&refused, &["1", "max_inflight"]);
 
     let mut holder = client.clone();
     let released = tokio::spawn(async move { release(&mut holder, &held.lock_id).await });
-    until("the release to be admitted", || async {
-        (proxy.metric("redlock_inflight_requests").await == 2.0).then_some(())
-    })
-    .await;
+    proxy.wait_for_metric("redlock_inflight_requests", 2).await;
 
     cluster.nodes[..2].iter().for_each(Redis::resume);
-    let proto::acquire_response::Outcome::Granted(taken) = slow.await.unwrap().unwrap() else {
+    let proto::acquire_response::Outcome::Granted(slow_lease) = slow.await.unwrap().unwrap() else {
         panic!("contended")
     };
     assert_eq!(released.await.unwrap(), ReleaseOutcome::Released);
 
     // The slot is free again as soon as its request is over.
-    until("a free slot", || async {
-        (proxy.metric("redlock_inflight_requests").await == 0.0).then_some(())
-    })
-    .await;
+    proxy.wait_for_metric("redlock_inflight_requests", 0).await;
     let next = granted(&mut client, request_for("orders/43")).await;
-    for lease in [taken, next] {
+    for lease in [slow_lease, next] {
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
     }
     cluster.wait_for_no_keys().await;
@@ -271,7 +253,6 @@ async fn too_many_requests_are_refused_and_served_again_later() {
 /// own limits.
 #[tokio::test]
 async fn wait_queue_is_fifo_and_bounded() {
-    let cluster = Cluster::start(3);
     let flags = [
         "--limits-max-inflight",
         "2",
@@ -280,48 +261,39 @@ async fn wait_queue_is_fifo_and_bounded() {
         "--limits-max-waiters",
         "6",
     ];
-    let proxy = Proxy::start_all_voting(&cluster, &flags).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().flags(&flags).start().await;
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
-            .await;
-    let mut line = Vec::new();
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
+
+    // Fill the queue of one lock.
+    let mut queue = Vec::new();
     for number in 1..=5 {
-        line.push(spawn_acquire(
+        queue.push(spawn_acquire(
             &client,
             AcquireRequest { wait: seconds(200), ttl: seconds(240), ..request_for("orders/42") },
         ));
-        wait_for_waiters(&proxy, number).await;
+        proxy.wait_for_metric("redlock_waiters", number).await;
     }
-    let patient = |name: &str| AcquireRequest { wait: seconds(200), ..request_for(name) };
-    assert_exhausted(
-        &client.acquire(patient("orders/42")).await.unwrap_err(),
-        &["5", "max_waiters_per_name"],
-    );
-    let get = client
-        .get(proto::GetRequest { name: "orders/42".to_owned(), ..Default::default() })
-        .await
-        .unwrap()
-        .into_inner();
-    assert_eq!(get.waiters, 5);
-    let elsewhere =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/43") })
-            .await;
-    let sixth = spawn_acquire(&client, patient("orders/43"));
-    wait_for_waiters(&proxy, 6).await;
-    assert_exhausted(
-        &client.acquire(patient("orders/44")).await.unwrap_err(),
-        &["6", "max_waiters)"],
-    );
+
+    let waiting = |name: &str| AcquireRequest { wait: seconds(200), ..request_for(name) };
+    let status = acquire_error(&mut client, waiting("orders/42")).await;
+    assert_exhausted(&status, &["5", "max_waiters_per_name"]);
+    assert_eq!(get(&mut client, "orders/42").await.waiters, 5);
+
+    // A waiter for another lock reaches the limit of the proxy.
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/43") };
+    let elsewhere = granted(&mut client, request).await;
+    let sixth = spawn_acquire(&client, waiting("orders/43"));
+    proxy.wait_for_metric("redlock_waiters", 6).await;
+    let status = acquire_error(&mut client, waiting("orders/44")).await;
+    assert_exhausted(&status, &["6", "max_waiters)"]);
 
     let mut holder = held;
-    for (place, next) in line.into_iter().enumerate() {
-        let request = request_for("orders/42");
-        let response = client.acquire(request).await.unwrap().into_inner().outcome.unwrap();
-        let proto::acquire_response::Outcome::Contended(contended) = response else {
-            panic!("{response:?}")
-        };
-        assert_eq!(contended.place_in_line as usize, 5 - place);
+    for (position, next) in queue.into_iter().enumerate() {
+        let refused = contended(&mut client, request_for("orders/42")).await;
+        assert_eq!(refused.place_in_line as usize, 5 - position);
+
         assert_eq!(release(&mut client, &holder.lock_id).await, ReleaseOutcome::Released);
         let next = next.await.unwrap().unwrap();
         let proto::acquire_response::Outcome::Granted(next) = next else { panic!("{next:?}") };
@@ -329,11 +301,13 @@ async fn wait_queue_is_fifo_and_bounded() {
         holder = next;
     }
     assert_eq!(release(&mut client, &holder.lock_id).await, ReleaseOutcome::Released);
+
     assert_eq!(release(&mut client, &elsewhere.lock_id).await, ReleaseOutcome::Released);
     let proto::acquire_response::Outcome::Granted(sixth) = sixth.await.unwrap().unwrap() else {
         panic!("contended")
     };
     assert_eq!(release(&mut client, &sixth.lock_id).await, ReleaseOutcome::Released);
-    wait_for_waiters(&proxy, 0).await;
+
+    proxy.wait_for_metric("redlock_waiters", 0).await;
     cluster.wait_for_no_keys().await;
 }

@@ -61,10 +61,13 @@ pub async fn call(
     message: &impl Message,
 ) -> ResponseFuture {
     let (response, mut body) = start_request(requests, method).await;
-    let (message, mut framed) = (message.encode_to_vec(), BytesMut::new());
+
+    let message = message.encode_to_vec();
+    let mut framed = BytesMut::new();
     framed.put_u8(0);
     framed.put_u32(u32::try_from(message.len()).unwrap());
     framed.put_slice(&message);
+
     body.send_data(framed.freeze(), true).unwrap();
     response
 }
@@ -85,9 +88,10 @@ const LIST: &str = "redlock.v1.LockService/List";
 #[cfg_attr(target_os = "linux", ignore = "slow")]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn incomplete_requests_are_limited_for_every_service() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
     let requests = connect(proxy.grpc, "127.0.0.1", 65_535).await;
+
     for method in [
         "redlock.v1.OperatorService/ListNodes",
         "grpc.health.v1.Health/Check",
@@ -98,57 +102,59 @@ async fn incomplete_requests_are_limited_for_every_service() {
         body.send_data(Bytes::from_static(&[0, 0, 0x40, 0, 0]), false).unwrap();
         assert_eq!(body_or_status(response).await.unwrap_err(), Code::InvalidArgument, "{method}");
     }
+
     let before = proxy.resident_kib();
     let mut unfinished = Vec::new();
     for _ in 0..20_000 {
         unfinished.push(start_request(&requests, "redlock.v1.OperatorService/ListNodes").await);
     }
+
     let (last, _body) = unfinished.pop().unwrap();
     assert_eq!(body_or_status(last).await.err(), Some(Code::ResourceExhausted));
-    let grown = proxy.resident_kib().saturating_sub(before);
-    assert!(grown < MAX_GROWTH_KIB, "{grown} KiB for {} unfinished requests", unfinished.len());
+    let growth = proxy.resident_kib().saturating_sub(before);
+    assert!(growth < MAX_GROWTH_KIB, "{growth} KiB for {} unfinished requests", unfinished.len());
+
     let other = connect(proxy.grpc, "127.0.0.2", 65_535).await;
-    assert!(
-        body_or_status(call(&other, LIST, &ListRequest::default()).await).await.is_ok(),
-        "others are served"
-    );
+    let response = call(&other, LIST, &ListRequest::default()).await;
+    assert!(body_or_status(response).await.is_ok(), "others are served");
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn unread_responses_use_bounded_memory() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
+
     for number in 0..1_000 {
-        granted(
-            &mut client,
-            AcquireRequest { ttl: seconds(240), ..request_for(&format!("{number:0500}")) },
-        )
-        .await;
+        let request =
+            AcquireRequest { ttl: seconds(240), ..request_for(&format!("{number:0500}")) };
+        granted(&mut client, request).await;
     }
+
     let before = proxy.resident_kib();
     let requests = connect(proxy.grpc, "127.0.0.1", 0).await;
-    let (mut unread, mut refused) = (Vec::new(), 0);
+    let request = ListRequest { page_size: 1_000, ..Default::default() };
+    let mut unread = Vec::new();
+    let mut refused = 0;
     while refused < 10 {
-        assert!(unread.len() < 1_000, "there is no end to it");
-        match body_or_status(
-            call(&requests, LIST, &ListRequest { page_size: 1_000, ..Default::default() }).await,
-        )
-        .await
-        {
-            Ok(answer) => unread.push(answer),
+        assert!(unread.len() < 1_000, "unread responses are not limited");
+        match body_or_status(call(&requests, LIST, &request).await).await {
+            Ok(response) => unread.push(response),
             Err(code) => {
                 assert_eq!(code, Code::ResourceExhausted);
                 refused += 1;
             }
         }
     }
-    assert!(unread.len() > 5, "a few are nothing");
-    let grown = proxy.resident_kib().saturating_sub(before);
-    assert!(grown < MAX_GROWTH_KIB, "{grown} KiB for {} unread lists", unread.len());
+
+    assert!(unread.len() > 5, "a few unread responses are allowed");
+    let growth = proxy.resident_kib().saturating_sub(before);
+    assert!(growth < MAX_GROWTH_KIB, "{growth} KiB for {} unread lists", unread.len());
+
     let other = granted(&mut client, request_for("other")).await;
     assert!(is_held(&mut client, &other.lock_id).await);
+
     drop(unread);
     until("the connection to be served again", || async {
         body_or_status(call(&requests, LIST, &ListRequest::default()).await)
@@ -163,12 +169,12 @@ async fn unread_responses_use_bounded_memory() {
 #[cfg_attr(target_os = "linux", ignore = "slow")]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn client_at_the_watch_limit_leaves_capacity_for_others() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let greedy = connect(proxy.grpc, "127.0.0.1", 65_535).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let noisy = connect(deployment.proxy.grpc, "127.0.0.1", 65_535).await;
+
     let mut watches = Vec::new();
     loop {
-        match body_or_status(call(&greedy, WATCH, &WatchRequest::default()).await).await {
+        match body_or_status(call(&noisy, WATCH, &WatchRequest::default()).await).await {
             Ok(mut watch) => {
                 // Read the initial `complete` event.
                 watch.data().await.unwrap().unwrap();
@@ -178,23 +184,25 @@ async fn client_at_the_watch_limit_leaves_capacity_for_others() {
         }
     }
     assert_eq!(watches.len(), 1_000, "the documented limit applies");
-    let modest = connect(proxy.grpc, "127.0.0.2", 65_535).await;
-    assert!(body_or_status(call(&modest, WATCH, &WatchRequest::default()).await).await.is_ok());
+
+    let quiet = connect(deployment.proxy.grpc, "127.0.0.2", 65_535).await;
+    assert!(body_or_status(call(&quiet, WATCH, &WatchRequest::default()).await).await.is_ok());
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn unsupported_content_type_acquires_no_lock() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let requests = connect(proxy.grpc, "127.0.0.1", 65_535).await;
-    for kind in ["text/plain", "application/json+grpc", "application/grpcx"] {
+
+    for content_type in ["text/plain", "application/json+grpc", "application/grpcx"] {
         let head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire")
-            .header("content-type", kind);
+            .header("content-type", content_type);
         let (response, mut body) = open_stream(&requests, head).await;
         body.send_data(Bytes::from_static(b"\0\0\0\0\x03\x0a\x01x"), true).unwrap();
-        assert_eq!(response.await.unwrap().status(), 415, "{kind}");
+        assert_eq!(response.await.unwrap().status(), 415, "{content_type}");
     }
+
     cluster.wait_for_no_keys().await;
 }
 
@@ -202,21 +210,20 @@ async fn unsupported_content_type_acquires_no_lock() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn oversized_session_message_is_rejected() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let requests = connect(proxy.grpc, "127.0.0.1", 65_535).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let requests = connect(deployment.proxy.grpc, "127.0.0.1", 65_535).await;
+
     let (response, mut body) = start_request(&requests, "redlock.v1.LockService/Session").await;
-    let mut answers = match body_or_status(response).await {
-        Ok(answers) => answers,
-        Err(code) => panic!("{code:?}"),
-    };
+    let mut responses = body_or_status(response).await.unwrap();
+
     // The length prefix announces a 4 MiB message.
     body.send_data(Bytes::from_static(&[0, 0, 0x40, 0, 0]), false).unwrap();
-    while answers.data().await.is_some() {}
-    let trailers = tokio::time::timeout(TEST_TIMEOUT, answers.trailers())
+    while responses.data().await.is_some() {}
+
+    let trailers = tokio::time::timeout(TEST_TIMEOUT, responses.trailers())
         .await
         .expect("an end")
         .unwrap()
-        .expect("a word");
+        .expect("trailers");
     assert_eq!(Code::from_bytes(trailers["grpc-status"].as_bytes()), Code::InvalidArgument);
 }
