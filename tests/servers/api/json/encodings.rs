@@ -76,12 +76,14 @@ impl RawCall {
         let (requests, connection) =
             h2::client::handshake(TcpStream::connect(proxy.grpc).await.unwrap()).await.unwrap();
         tokio::spawn(connection);
+
         let path = format!("/redlock.v1.{method}");
         let head = http::Request::post(format!("http://proxy{path}"))
             .header("content-type", encoding.0)
             .header(encoding.compression_header(), if encoding.1 { "gzip" } else { "identity" });
         let (response, sender) =
             requests.ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
+
         Self {
             encoding,
             path,
@@ -131,10 +133,13 @@ impl RawCall {
             assert!(head.status == 200 || !self.encoding.is_framed(), "{head:?}");
             self.received = Some((head.headers, body));
         }
-        let ((headers, body), buffer) = (self.received.as_mut().unwrap(), &mut self.buffer);
+
+        let (headers, body) = self.received.as_mut().unwrap();
+        let buffer = &mut self.buffer;
         let parse = |text: &[u8]| serde_json::from_slice::<Value>(text).unwrap();
         let error_message =
             |error: &Value| error["message"].as_str().unwrap_or_default().to_owned();
+
         let message = loop {
             let length = buffer.get(1..5).map(|mut length| length.get_u32() as usize);
             if let Some(length) =
@@ -147,16 +152,14 @@ impl RawCall {
                     flags => panic!("unexpected frame flags {flags}"),
                 }
             }
+
             match body.data().await {
                 Some(data) => buffer.extend_from_slice(&data.unwrap()),
                 None if self.encoding.0 == GRPC => {
                     let trailers = body.trailers().await.unwrap();
-                    return Err(tonic::Status::from_header_map(
-                        trailers.as_ref().unwrap_or(headers),
-                    )
-                    .unwrap()
-                    .message()
-                    .into());
+                    let status =
+                        tonic::Status::from_header_map(trailers.as_ref().unwrap_or(headers));
+                    return Err(status.unwrap().message().into());
                 }
                 None if self.encoding.is_framed() => {
                     panic!("the stream has no end-of-stream message")
@@ -169,13 +172,13 @@ impl RawCall {
                 None => break buffer.split(),
             }
         };
+
         if self.encoding.is_json() {
             return Ok(parse(&message));
         }
-        Ok(serde_json::to_value(
-            DynamicMessage::decode(json::method(&self.path).unwrap().output(), message).unwrap(),
-        )
-        .unwrap())
+        let descriptor = json::method(&self.path).unwrap().output();
+        let message = DynamicMessage::decode(descriptor, message).unwrap();
+        Ok(serde_json::to_value(message).unwrap())
     }
 }
 
@@ -196,31 +199,30 @@ async fn unary(
 
 #[tokio::test]
 async fn unary_calls_work_with_every_encoding() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+
     for encoding in UNARY {
-        let call = async |method, request| unary(&proxy, encoding, method, request).await;
+        let call =
+            async |method, request| unary(&deployment.proxy, encoding, method, request).await;
+
         let acquired =
             call("LockService/Acquire", json!({"name": "a", "ttl": "200s"})).await.unwrap();
         let released =
             call("LockService/Release", json!({"lockId": acquired["granted"]["lockId"]})).await;
         assert_eq!(released.unwrap()["outcome"], "RELEASE_OUTCOME_RELEASED", "{encoding:?}");
-        assert_eq!(
-            call("OperatorService/ListNodes", json!({})).await.unwrap()["voting"],
-            1,
-            "{encoding:?}"
-        );
-        assert_contains(
-            &call("LockService/Acquire", json!({})).await.unwrap_err(),
-            &["name", "empty"],
-        );
+
+        let nodes = call("OperatorService/ListNodes", json!({})).await.unwrap();
+        assert_eq!(nodes["voting"], 1, "{encoding:?}");
+
+        let error = call("LockService/Acquire", json!({})).await.unwrap_err();
+        assert_contains(&error, &["name", "empty"]);
     }
 }
 
 #[tokio::test]
 async fn streaming_calls_work_with_every_encoding() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+
     for encoding in STREAMING {
         let mut watch = RawCall::start(&proxy, encoding, "LockService/Watch").await;
         watch.send(&json!({"name": "a"}), true);
@@ -229,6 +231,7 @@ async fn streaming_calls_work_with_every_encoding() {
         let mut session = RawCall::start(&proxy, encoding, "LockService/Session").await;
         session.send(&json!({"seq": 1, "open": {}}), false);
         assert!(session.receive().await.unwrap()["opened"].is_object(), "{encoding:?}");
+
         session.send(
             &json!({"seq": 2, "acquire": {"request": {"name": "a", "ttl": "200s", "wait": "50s"}}}),
             false,
@@ -256,23 +259,25 @@ async fn streaming_calls_work_with_every_encoding() {
 
 #[tokio::test]
 async fn oversized_and_corrupt_gzip_messages_are_rejected() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+
     // Concatenated gzip members form one message, of 32 MiB in this case.
     let oversized = gzip(&[b' '; 1 << 20]).repeat(32);
     assert!(oversized.len() < 60_000);
     let truncated = gzip(b"{}")[..12].to_vec();
+
     let unary = UNARY.into_iter().flat_map(|encoding| {
         [(encoding, "LockService/Acquire"), (encoding, "OperatorService/History")]
     });
     let streaming = STREAMING
         .into_iter()
         .flat_map(|encoding| [(encoding, "LockService/Watch"), (encoding, "LockService/Session")]);
+
     for (encoding, method) in unary.chain(streaming).filter(|(encoding, _)| encoding.1) {
         for (data, expected) in
             [(&oversized, "maximum size of 65536 bytes"), (&truncated, "cannot be decompressed")]
         {
-            let mut call = RawCall::start(&proxy, encoding, method).await;
+            let mut call = RawCall::start(&deployment.proxy, encoding, method).await;
             call.send_encoded(data.clone(), true);
             let error = call.receive().await.unwrap_err();
             assert!(error.contains(expected), "{encoding:?}, {method}: {error}");

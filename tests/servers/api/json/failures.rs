@@ -8,9 +8,9 @@ const ACQUIRE: &str = "LockService/Acquire";
 
 #[tokio::test]
 async fn invalid_requests_are_explained_without_echoing_secrets() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let url = proxy.url();
+
     let fields: [(&str, &str, &[&str]); 8] = [
         (r#"{"nam": "a"}"#, "nam", &["unknown", "AcquireRequest", "minValidity"]),
         (r#"{"name": "a", "ttl": 10}"#, "ttl", &["seconds", "\"1.5s\""]),
@@ -21,24 +21,26 @@ async fn invalid_requests_are_explained_without_echoing_secrets() {
         (r#"{"name": "a", "request_id": "c2VjcmV0"}"#, "request_id", &["6 bytes"]),
         (r#"{"name": "a", "mode": "secret"}"#, "mode", &["LOCK_MODE_EXCLUSIVE"]),
     ];
-    for (body, field, words) in fields {
-        let answer = call(&[&url], ACQUIRE, body);
-        answer.assert_error(400, "invalid_argument", &[&[field], words].concat());
-        assert_eq!(answer.detail("google.rpc.BadRequest")["fieldViolations"][0]["field"], field);
-        assert!(!answer.body.to_string().contains("secret"), "{answer:?}");
+    for (body, field, fragments) in fields {
+        let response = call(&[&url], ACQUIRE, body);
+        response.assert_error(400, "invalid_argument", &[&[field], fragments].concat());
+        assert_eq!(response.detail("google.rpc.BadRequest")["fieldViolations"][0]["field"], field);
+        assert!(!response.body.to_string().contains("secret"), "{response:?}");
     }
-    for (body, words) in [
+
+    for (body, fragments) in [
         ("", "not valid JSON"),
         ("{\"name\": \"a\"", "line 1"),
         ("[1]", "object"),
         ("{} {}", "line 1"),
     ] {
-        call(&[&url], ACQUIRE, body).assert_error(400, "invalid_argument", &[words]);
+        call(&[&url], ACQUIRE, body).assert_error(400, "invalid_argument", &[fragments]);
     }
+
     let long = format!(r#"{{"name": "{}"}}"#, "a".repeat(65_600));
     call(&[&url], ACQUIRE, &long).assert_error(400, "invalid_argument", &["65536 bytes"]);
 
-    let heads: [(&[&str], &str, u16, &str, &str); 9] = [
+    let invalid_heads: [(&[&str], &str, u16, &str, &str); 9] = [
         (&[], "LockService/Watch", 415, "unimplemented", "application/connect+json"),
         (&["-H", "content-type: text/plain"], ACQUIRE, 415, "unimplemented", "application/json"),
         (&["-H", "content-type: application/grpc"], ACQUIRE, 415, "unimplemented", "HTTP/2"),
@@ -61,87 +63,85 @@ async fn invalid_requests_are_explained_without_echoing_secrets() {
         ),
         (&["-H", "content-encoding: br"], ACQUIRE, 501, "unimplemented", "content-encoding"),
     ];
-    for (head, method, status, code, word) in heads {
+
+    for (head, method, status, code, fragment) in invalid_heads {
         // Over HTTP/2, this content type would be valid gRPC.
-        let versions = if word == "HTTP/2" {
+        let versions = if fragment == "HTTP/2" {
             &["--http1.1"][..]
         } else {
             &["--http1.1", "--http2-prior-knowledge"]
         };
         for &version in versions {
-            let answer = call(&[&[version], head, &[&url]].concat(), method, r#"{"name": "a"}"#);
-            answer.assert_error(status, code, &[word]);
-            assert!(!answer.head.contains("access-control"), "{answer:?}");
+            let response = call(&[&[version], head, &[&url]].concat(), method, r#"{"name": "a"}"#);
+            response.assert_error(status, code, &[fragment]);
+            assert!(!response.head.contains("access-control"), "{response:?}");
         }
     }
-    call(&["--http1.1", &url], "LockService/Session", "{}").assert_error(
-        505,
-        "unimplemented",
-        &["HTTP/2"],
-    );
+
+    let response = call(&["--http1.1", &url], "LockService/Session", "{}");
+    response.assert_error(505, "unimplemented", &["HTTP/2"]);
+
     cluster.wait_for_no_keys().await;
 }
 
 #[tokio::test]
 async fn contention_returns_200_and_a_deadline_returns_504() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &[]).await;
-    let url = proxy.url();
-    take(&[&url], "a");
-    let answer = call(&[&url], ACQUIRE, r#"{"name": "a"}"#);
-    assert!(
-        answer.status == 200 && answer.body["contended"]["retryAfter"].is_string(),
-        "{answer:?}"
-    );
-    let answer =
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let url = deployment.proxy.url();
+    acquire_lock(&[&url], "a");
+
+    let response = call(&[&url], ACQUIRE, r#"{"name": "a"}"#);
+    assert_eq!(response.status, 200, "{response:?}");
+    assert!(response.body["contended"]["retryAfter"].is_string(), "{response:?}");
+
+    let response =
         call(&["-H", "connect-timeout-ms: 300", &url], ACQUIRE, r#"{"name": "a", "wait": "50s"}"#);
-    answer.assert_error(504, "deadline_exceeded", &["no lock"]);
+    response.assert_error(504, "deadline_exceeded", &["no lock"]);
+
     let listed = call(&[&url], "LockService/List", "{}");
     assert_eq!(listed.body["locks"][0]["name"], "a", "{listed:?}");
 }
 
 #[tokio::test]
 async fn no_quorum_error_has_node_details_and_a_retry_delay() {
-    let mut cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { mut cluster, proxy } = Deployment::nodes(3).patient().start().await;
+
     cluster.nodes[..2].iter_mut().for_each(Redis::kill);
-    let answer = call(&[&proxy.url()], ACQUIRE, r#"{"name": "a"}"#);
+    let response = call(&[&proxy.url()], ACQUIRE, r#"{"name": "a"}"#);
+
     let dead = cluster.nodes[0].address();
-    answer.assert_error(503, "unavailable", &["no quorum", &dead]);
-    assert!(answer.detail("google.rpc.ErrorInfo")["metadata"][&dead].is_string(), "{answer:?}");
-    assert_eq!(answer.detail("google.rpc.RetryInfo")["retryDelay"], "0.100s");
-    assert_contains(&answer.head, &["retry-after: 1"]);
+    response.assert_error(503, "unavailable", &["no quorum", &dead]);
+    assert!(response.detail("google.rpc.ErrorInfo")["metadata"][&dead].is_string(), "{response:?}");
+    assert_eq!(response.detail("google.rpc.RetryInfo")["retryDelay"], "0.100s");
+    assert_contains(&response.head, &["retry-after: 1"]);
+
     until("no key", || async { cluster.keys_on(&[2]).is_empty().then_some(()) }).await;
 }
 
 #[tokio::test]
 async fn too_many_requests_are_refused() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(
-        &cluster,
-        &["--limits-max-inflight", "1", "--nodes-timeout", "30s"],
-    )
-    .await;
+    let flags = ["--limits-max-inflight", "1", "--nodes-timeout", "30s"];
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().flags(&flags).start().await;
     let url = proxy.url();
+
     // An acquire waits for a quorum for half of its TTL.
     cluster.nodes[..2].iter().for_each(Redis::pause);
     let _slow = Process::spawn(
         curl(&[&url], ACQUIRE, r#"{"name": "a", "ttl": "280s"}"#).stdout(Stdio::null()),
     );
-    until("a request", || async {
-        (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(())
-    })
-    .await;
-    let answer = call(&[&url], "OperatorService/ListNodes", "{}");
-    answer.assert_error(429, "resource_exhausted", &["limits.max_inflight"]);
-    assert_contains(&answer.head, &["retry-after: 1"]);
+    proxy.wait_for_metric("redlock_inflight_requests", 1).await;
+
+    let response = call(&[&url], "OperatorService/ListNodes", "{}");
+    response.assert_error(429, "resource_exhausted", &["limits.max_inflight"]);
+    assert_contains(&response.head, &["retry-after: 1"]);
+
     cluster.nodes[..2].iter().for_each(Redis::resume);
 }
 
 #[tokio::test]
 async fn access_failures_return_401_or_403() {
-    let (cluster, folder) = (Cluster::start(3), tempfile::tempdir().unwrap());
-    let access = folder.path().join("access.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let access = directory.path().join("access.toml");
     let hash: String =
         Sha256::digest("rlt_secret").iter().map(|byte| format!("{byte:02x}")).collect();
     std::fs::write(
@@ -151,41 +151,42 @@ async fn access_failures_return_401_or_403() {
         ),
     )
     .unwrap();
-    let proxy = Proxy::start(&cluster, &["--access-file", access.to_str().unwrap()]).await;
-    let url = proxy.url();
+
+    let flags = ["--access-file", access.to_str().unwrap()];
+    let deployment = Deployment::nodes(3).patient().flags(&flags).start().await;
+    let url = deployment.proxy.url();
+
     let wrong =
         call(&["-H", "authorization: Bearer rlt_wrong", &url], ACQUIRE, r#"{"name": "orders/1"}"#);
     wrong.assert_error(401, "unauthenticated", &["token"]);
     assert_eq!(wrong.detail("google.rpc.ErrorInfo")["reason"], "UNKNOWN_TOKEN");
     assert!(!wrong.body.to_string().contains("rlt_"), "{wrong:?}");
     assert_contains(&wrong.head, &["www-authenticate: bearer"]);
+
     call(&[&url], ACQUIRE, r#"{"name": "orders/1"}"#).assert_error(401, "unauthenticated", &[]);
-    let known = ["-H", "authorization: Bearer rlt_secret", &url];
-    call(&known, ACQUIRE, r#"{"name": "billing/1"}"#).assert_error(
-        403,
-        "permission_denied",
-        &["worker", "lock", "billing/1"],
-    );
-    call(&known, "OperatorService/ListNodes", "{}").assert_error(
-        403,
-        "permission_denied",
-        &["operate"],
-    );
-    take(&known, "orders/1");
+
+    let as_worker = ["-H", "authorization: Bearer rlt_secret", &url];
+    let response = call(&as_worker, ACQUIRE, r#"{"name": "billing/1"}"#);
+    response.assert_error(403, "permission_denied", &["worker", "lock", "billing/1"]);
+    let response = call(&as_worker, "OperatorService/ListNodes", "{}");
+    response.assert_error(403, "permission_denied", &["operate"]);
+
+    acquire_lock(&as_worker, "orders/1");
 }
 
 #[tokio::test]
 async fn a_stream_reports_invalid_headers_in_its_last_message() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+
     for (header, code) in [
         ("connect-content-encoding: zstd", "unimplemented"),
         ("connect-timeout-ms: soon", "invalid_argument"),
         ("connect-protocol-version: 2", "invalid_argument"),
     ] {
         let content_type = "content-type: application/connect+json";
-        let options = ["--header", content_type, "--header", header, &proxy.url()];
+        let options = ["--header", content_type, "--header", header, &deployment.proxy.url()];
         let output = curl(&options, "LockService/Watch", "{}").output().unwrap().stdout;
+
         let end = format!(r#"{{"error":{{"code":"{code}""#);
         assert_contains(
             &String::from_utf8_lossy(&output),

@@ -24,11 +24,12 @@ struct CurlResponse {
 }
 
 impl CurlResponse {
-    /// Asserts the HTTP status and error code, and that the error message contains all `words`.
+    /// Asserts the HTTP status and error code, and that the message contains all `fragments`.
     #[track_caller]
-    fn assert_error(&self, status: u16, code: &str, words: &[&str]) {
-        assert_eq!((self.status, self.body["code"].as_str()), (status, Some(code)), "{self:?}");
-        assert_contains(self.body["message"].as_str().expect("a message"), words);
+    fn assert_error(&self, status: u16, code: &str, fragments: &[&str]) {
+        assert_eq!(self.status, status, "{self:?}");
+        assert_eq!(self.body["code"], code, "{self:?}");
+        assert_contains(self.body["message"].as_str().expect("a message"), fragments);
     }
 
     /// Returns the decoded (`debug`) content of the error detail of type `kind`.
@@ -56,17 +57,18 @@ fn curl(curl_args: &[&str], method: &str, body: &str) -> Command {
 }
 
 fn call(curl_args: &[&str], method: &str, body: &str) -> CurlResponse {
-    answer(&curl(curl_args, method, body).output().expect("curl").into())
+    parse_response(&curl(curl_args, method, body).output().expect("curl").into())
 }
 
 /// Parses curl's output into a response.
-fn answer(ran: &CommandOutput) -> CurlResponse {
+fn parse_response(output: &CommandOutput) -> CurlResponse {
     let (text, end) =
-        ran.stdout.rsplit_once('\n').unwrap_or_else(|| panic!("no answer: {}", ran.stderr));
+        output.stdout.rsplit_once('\n').unwrap_or_else(|| panic!("no answer: {}", output.stderr));
     let (status, version) = end.split_once(' ').unwrap();
     let (head, body) =
-        text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {}", ran.stderr));
+        text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {}", output.stderr));
     let body = serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {body:?}"));
+
     CurlResponse {
         status: status.parse().unwrap(),
         version: version.to_owned(),
@@ -77,11 +79,12 @@ fn answer(ran: &CommandOutput) -> CurlResponse {
 
 /// Acquires a lock with a TTL of one minute and returns the `granted` object.
 #[track_caller]
-fn take(curl_args: &[&str], name: &str) -> Value {
-    let taken =
+fn acquire_lock(curl_args: &[&str], name: &str) -> Value {
+    let response =
         call(curl_args, "LockService/Acquire", &format!(r#"{{"name": "{name}", "ttl": "60s"}}"#));
-    assert!(taken.status == 200 && taken.body["granted"].is_object(), "{taken:?}");
-    taken.body["granted"].clone()
+    assert_eq!(response.status, 200, "{response:?}");
+    assert!(response.body["granted"].is_object(), "{response:?}");
+    response.body["granted"].clone()
 }
 
 /// Calls an RPC whose only argument is the lock ID of `granted`.
