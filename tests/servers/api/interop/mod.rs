@@ -1,13 +1,15 @@
 //! Tests interoperability with pottery, a plain Redlock library, and with a gRPC client that relies
 //! on reflection.
+
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{ChildStdin, Command, Stdio};
 use std::sync::mpsc;
 
-use crate::support::*;
 use redlockd::proto::{AcquireRequest, NodeVoteState, ReleaseOutcome, get_response};
 use serde_json::{Value, json};
+
+use crate::support::*;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -16,34 +18,36 @@ fn root() -> &'static Path {
 /// A running Python script that prints one line of output for each line of input.
 struct PythonScript {
     input: ChildStdin,
-    answers: mpsc::Receiver<String>,
-    errors: tempfile::NamedTempFile,
+    replies: mpsc::Receiver<String>,
+    stderr: tempfile::NamedTempFile,
     _process: Process,
 }
 
 impl PythonScript {
     fn start(name: &str, args: &[String]) -> Self {
-        let errors = tempfile::NamedTempFile::new().unwrap();
+        let stderr = tempfile::NamedTempFile::new().unwrap();
         let mut command = Command::new(toolchains::VENV_PYTHON);
         command
             .arg(root().join("tests/servers/api/interop").join(name))
             .args(args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut process = Process::spawn(command.stderr(errors.reopen().unwrap()));
+        let mut process = Process::spawn(command.stderr(stderr.reopen().unwrap()));
+
         let lines = BufReader::new(process.stdout()).lines();
-        let (send, answers) = mpsc::channel();
+        let (send, replies) = mpsc::channel();
         std::thread::spawn(move || {
             lines.map_while(Result::ok).try_for_each(|line| send.send(line))
         });
-        Self { input: process.stdin(), answers, errors, _process: process }
+
+        Self { input: process.stdin(), replies, stderr, _process: process }
     }
 
-    fn ask(&mut self, line: &str) -> String {
+    fn request(&mut self, line: &str) -> String {
         let sent = writeln!(self.input, "{line}");
-        let answer = sent.ok().and_then(|()| self.answers.recv_timeout(TEST_TIMEOUT).ok());
-        answer.unwrap_or_else(|| {
-            panic!("no answer to {line}: {}", std::fs::read_to_string(self.errors.path()).unwrap())
+        let reply = sent.ok().and_then(|()| self.replies.recv_timeout(TEST_TIMEOUT).ok());
+        reply.unwrap_or_else(|| {
+            panic!("no answer to {line}: {}", std::fs::read_to_string(self.stderr.path()).unwrap())
         })
     }
 }
@@ -51,13 +55,13 @@ impl PythonScript {
 /// The Redis key prefix that pottery uses for its locks.
 const POTTERY_KEY_PREFIX: &str = "redlock:";
 
-/// Waits until every node has a lock key if `there` is true, or no node has one otherwise.
-async fn keys_on_every_node(cluster: &Cluster, there: bool) {
-    until("every node to have come so far", || async {
+/// Waits until every node has a lock key if `present` is true, or no node has one otherwise.
+async fn wait_for_keys(cluster: &Cluster, present: bool) {
+    until("every node to apply the operation", || async {
         cluster
             .nodes
             .iter()
-            .all(|node| node.cli(&["KEYS", "redlock:*"]).is_empty() != there)
+            .all(|node| node.cli(&["KEYS", "redlock:*"]).is_empty() != present)
             .then_some(())
     })
     .await;
@@ -70,10 +74,10 @@ async fn pottery_and_redlockd_exclude_each_other() {
         return;
     }
 
-    let cluster = Cluster::start(5);
-    let proxy =
-        Proxy::start_all_voting(&cluster, &["--nodes-key-prefix", POTTERY_KEY_PREFIX]).await;
+    let flags = ["--nodes-key-prefix", POTTERY_KEY_PREFIX];
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().flags(&flags).start().await;
     let mut client = proxy.client().await;
+
     let ports = cluster.nodes.iter().map(|node| node.port.to_string());
     let mut pottery = PythonScript::start(
         "pottery_lock.py",
@@ -81,40 +85,45 @@ async fn pottery_and_redlockd_exclude_each_other() {
     );
 
     // A lock held by pottery excludes redlockd.
-    assert_eq!(pottery.ask("acquire"), "granted");
-    keys_on_every_node(&cluster, true).await;
+    assert_eq!(pottery.request("acquire"), "granted");
+    wait_for_keys(&cluster, true).await;
     let keys: Vec<String> =
         cluster.nodes.iter().map(|node| node.cli(&["KEYS", "redlock:*"])).collect();
     assert!(keys.iter().all(|key| key == "redlock:orders/42"), "{keys:?}");
+
     let refused = contended(&mut client, request_for("orders/42")).await;
     assert_eq!(refused.owner, "", "its value is its secret, and it has no label");
     assert!(std_duration(refused.retry_after).as_secs() > 60, "{refused:?}");
-    let shown = get(&mut client, "orders/42").await;
-    assert!(matches!(shown.state, Some(get_response::State::Held(_))), "{shown:?}");
-    assert!(shown.votes.iter().all(|vote| vote.state() == NodeVoteState::Holder), "{shown:?}");
+
+    let response = get(&mut client, "orders/42").await;
+    assert!(matches!(response.state, Some(get_response::State::Held(_))), "{response:?}");
+    assert!(
+        response.votes.iter().all(|vote| vote.state() == NodeVoteState::Holder),
+        "{response:?}"
+    );
+
     proxy.idle().await;
-    assert_eq!(pottery.ask("locked"), "held", "a refused acquire takes nothing away");
+    assert_eq!(pottery.request("locked"), "held", "a refused acquire does not revoke the lock");
 
     // A lock held by redlockd excludes pottery. Wait for every node first: pottery returns after a
     // quorum, and its remaining operations misbehave if the lock is reused too early.
-    assert_eq!(pottery.ask("release"), "released");
-    keys_on_every_node(&cluster, false).await;
-    let ours =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
-            .await;
-    keys_on_every_node(&cluster, true).await;
-    assert_eq!(pottery.ask("acquire"), "contended");
-    assert_eq!(pottery.ask("locked"), "free");
-    assert!(is_held(&mut client, &ours.lock_id).await);
+    assert_eq!(pottery.request("release"), "released");
+    wait_for_keys(&cluster, false).await;
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("orders/42") };
+    let held = granted(&mut client, request).await;
+    wait_for_keys(&cluster, true).await;
+    assert_eq!(pottery.request("acquire"), "contended");
+    assert_eq!(pottery.request("locked"), "free");
+    assert!(is_held(&mut client, &held.lock_id).await);
 
     // And back again.
-    assert_eq!(release(&mut client, &ours.lock_id).await, ReleaseOutcome::Released);
-    keys_on_every_node(&cluster, false).await;
-    assert_eq!(pottery.ask("acquire"), "granted");
-    keys_on_every_node(&cluster, true).await;
+    assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
+    wait_for_keys(&cluster, false).await;
+    assert_eq!(pottery.request("acquire"), "granted");
+    wait_for_keys(&cluster, true).await;
     contended(&mut client, request_for("orders/42")).await;
-    assert_eq!(pottery.ask("release"), "released");
-    keys_on_every_node(&cluster, false).await;
+    assert_eq!(pottery.request("release"), "released");
+    wait_for_keys(&cluster, false).await;
 }
 
 #[tokio::test]
@@ -124,10 +133,9 @@ async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
         return;
     }
 
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut script = PythonScript::start("reflection_client.py", &[proxy.grpc.to_string()]);
-    let mut call = |line: &str| -> Value { serde_json::from_str(&script.ask(line)).unwrap() };
+    let mut call = |line: &str| -> Value { serde_json::from_str(&script.request(line)).unwrap() };
 
     let services = call("services");
     for service in ["redlock.v1.LockService", "redlock.v1.OperatorService", "grpc.health.v1.Health"]
@@ -147,23 +155,22 @@ async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
     assert!(granted["fencing_token"].as_str().unwrap().parse::<u64>().unwrap() > 0);
     assert!(granted["validity"].as_str().unwrap().ends_with('s'));
     assert!(cluster.keys_on(&[0, 1, 2, 3, 4]).len() >= 3);
+
     let refused = call(acquire);
     assert_eq!(refused["contended"]["owner"], "ann");
 
-    let bad = call(r#"redlock.v1.LockService/Acquire {"name": ""}"#);
-    assert_eq!(bad["code"], "INVALID_ARGUMENT");
-    assert_contains(bad["message"].as_str().unwrap(), &["name", "empty"]);
+    let invalid = call(r#"redlock.v1.LockService/Acquire {"name": ""}"#);
+    assert_eq!(invalid["code"], "INVALID_ARGUMENT");
+    assert_contains(invalid["message"].as_str().unwrap(), &["name", "empty"]);
 
     let release = format!(r#"redlock.v1.LockService/Release {{"lock_id": "{lock_id}"}}"#);
     assert_eq!(call(&release), json!({ "outcome": "RELEASE_OUTCOME_RELEASED" }));
     assert_eq!(call(&release), json!({ "outcome": "RELEASE_OUTCOME_NOT_HELD" }));
     cluster.wait_for_no_keys().await;
+
     let nodes = call("redlock.v1.OperatorService/ListNodes {}");
-    assert_eq!(
-        (&nodes["quorum"], nodes["nodes"].as_array().map(Vec::len)),
-        (&json!(3), Some(5)),
-        "{nodes}"
-    );
+    assert_eq!(nodes["quorum"], json!(3), "{nodes}");
+    assert_eq!(nodes["nodes"].as_array().map(Vec::len), Some(5), "{nodes}");
 }
 
 #[tokio::test]
@@ -173,8 +180,8 @@ async fn python_example_runs_and_leaves_no_keys() {
         return;
     }
 
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+
     let mut command = tokio::process::Command::new(toolchains::VENV_PYTHON);
     command
         .arg(root().join("examples/python/locks.py"))
@@ -182,20 +189,20 @@ async fn python_example_runs_and_leaves_no_keys() {
         .kill_on_drop(true);
     let output =
         tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("an end").unwrap();
-    let (text, errors) = (
-        String::from_utf8(output.stdout).unwrap(),
-        String::from_utf8_lossy(&output.stderr).into_owned(),
-    );
-    assert!(output.status.success(), "{text}{errors}");
-    let lines: Vec<&str> = text.lines().collect();
+
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stdout}{stderr}");
+
+    let lines: Vec<&str> = stdout.lines().collect();
     let token = |line: &str| -> u64 { line.split([' ', ',']).nth(2).unwrap().parse().unwrap() };
-    assert!(lines[0].ends_with(", valid") && token(lines[0]) > 0 && token(lines[2]) > 0, "{text}");
-    let rest = [
-        "call: RELEASE_OUTCOME_RELEASED",
-        "session: others find it contended",
-        "session: released True",
-    ];
-    assert_eq!([lines[1], lines[3], lines[4]], rest);
+    assert!(lines[0].ends_with(", valid"), "{stdout}");
+    assert!(token(lines[0]) > 0, "{stdout}");
+    assert_eq!(lines[1], "call: RELEASE_OUTCOME_RELEASED");
+    assert!(token(lines[2]) > 0, "{stdout}");
+    assert_eq!(lines[3], "session: others find it contended");
+    assert_eq!(lines[4], "session: released True");
+
     cluster.wait_for_no_keys().await;
 }
 
@@ -206,12 +213,11 @@ async fn the_documented_grpcio_channel_avoids_a_proxy_without_a_quorum() {
         return;
     }
 
-    let mut stopped = Cluster::start(1);
-    let unready = Proxy::start_all_voting(&stopped, &[]).await;
-    stopped.nodes[0].kill();
-    until("the outage", async || (unready.http_get("/readyz").await.0 != 200).then_some(())).await;
-    let cluster = Cluster::start(1);
-    let ready = Proxy::start_all_voting(&cluster, &[]).await;
+    let mut unready = Deployment::nodes(1).patient().start().await;
+    unready.cluster.nodes[0].kill();
+    until("the outage", async || (unready.proxy.http_get("/readyz").await.0 != 200).then_some(()))
+        .await;
+    let ready = Deployment::nodes(1).patient().start().await;
 
     let page = std::fs::read_to_string(root().join("docs/api.md")).unwrap();
     let (_, block) = page.rsplit_once("```python\n").unwrap();
@@ -224,7 +230,8 @@ get = channel.unary_unary("/redlock.v1.LockService/Get")
 for _ in range(4):
     get(b"\n\x01a", timeout=60, wait_for_ready=True)
 "#;
-    let program = format!("{before}{},{}{after}{calls}", unready.grpc, ready.grpc);
+    let program = format!("{before}{},{}{after}{calls}", unready.proxy.grpc, ready.proxy.grpc);
+
     until("four successful calls in a row", async || {
         let status = Command::new(toolchains::VENV_PYTHON)
             .env_clear()
