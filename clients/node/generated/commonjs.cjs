@@ -362,12 +362,13 @@ return false;throw error}}#checkUnique(key,ttlMs){const now=Date.now();for(const
 has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,
 now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var RETRY_TIMEOUT=1e4;var MIN_TTL2=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;function fixedSpec([name,...and],duration,wait,owner){
 const firstTtl=Math.max(duration,MIN_TTL2);const common={name,owner,firstTtl,wait,notice:0,slots:1,atMostFor:Infinity,isFixed:true};return and.length>0?{...common,
-and,ttl:firstTtl,atMostEvery:0}:{...common,ttl:MIN_TTL2,atMostEvery:firstTtl}}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
+and,ttl:firstTtl,atMostEvery:0}:{...common,ttl:MIN_TTL2,atMostEvery:firstTtl}}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
 const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL2);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
 ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL2?Math.min(wanted,
-expiry):wanted}finally{this.#schedule()}}release(){this.stop();return this.#stored.release(this.#storedUntil)}stop(){this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){
-const expiry=await this.#stored.renew(ttl,retryUntil);this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel of this.#cancelTimers.
+expiry):wanted}finally{this.#schedule()}}async release(){this.stop();const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil)&&!wasLost}stop(){
+this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=error instanceof
+import_error_classes.Lost;throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel of this.#cancelTimers.
 splice(0))cancel()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
 if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
 push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
