@@ -11,7 +11,7 @@
 
 -- luacheck: globals arity operations
 -- luacheck: read globals call expire_with_last_member hold_entry hold_index_key is_bare_lease
--- luacheck: read globals is_joining is_replaceable now read record scan try
+-- luacheck: read globals is_guard is_joining is_replaceable now read record scan try
 
 arity.l = 3
 operations.l = function(prefix, recovery_id, ms, cursor)
@@ -30,9 +30,10 @@ operations.l = function(prefix, recovery_id, ms, cursor)
     expire_with_last_member(key)
   end
 
-  local function extend_exclusive(key, stored, left)
-    local is_long_hold = type(try('ZSCORE', hold_index_key, hold_entry(key, stored))) == 'string'
-    call('PEXPIRE', key, left + (is_long_hold and ms or extension(left)))
+  -- A guard has no entry in the hold index, but can stand for a long hold.
+  local function may_be_long_hold(key, stored, left)
+    if left > max_ttl or is_guard(stored) then return true end
+    return type(try('ZSCORE', hold_index_key, hold_entry(key, stored))) == 'string'
   end
 
   local scanned = scan(prefix, cursor)
@@ -41,7 +42,7 @@ operations.l = function(prefix, recovery_id, ms, cursor)
     if stored == false and is_replaceable(key, stored) then
       extend_shared(key)
     elseif stored and left >= 0 and (is_replaceable(key, stored) or is_bare_lease(stored, left)) then
-      extend_exclusive(key, stored, left)
+      call('PEXPIRE', key, left + (may_be_long_hold(key, stored, left) and ms or extension(left)))
     end
   end
   return {scanned[1], {}}

@@ -92,13 +92,31 @@ async fn a_long_hold_is_extended_beyond_the_maximum_ttl() {
             key: "lock:a".into(),
             action: "extend".into(),
             value: value(1).as_str().into(),
-            ms: 2 * LONG_MS,
+            ms: LONG_MS,
         };
         assert_eq!(node.one(hold).await, Reply::Yes);
 
         extend_all_locks(node).await;
 
-        assert_lasts(node, "lock:a", 2 * LONG_MS + STEP_MS).await;
+        assert_lasts(node, "lock:a", LONG_MS + STEP_MS).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_guard_is_extended_beyond_the_maximum_ttl() {
+    const GUARD: &str = "blocked:0123456789abcdef0123456789abcdef";
+
+    on_every_node(async |node| {
+        mark_recovering(node);
+        let resync_op = ResyncOp::Hold(GUARD.into(), LONG_MS);
+        node.one(Operation::Resync { key: "lock:a".into(), recovery_id: "m".into(), resync_op })
+            .await;
+
+        extend_all_locks(node).await;
+
+        let reply = node.one(inspect("lock:a")).await;
+        assert_other_value(&reply, Some(GUARD.as_bytes()), Some(LONG_MS + STEP_MS));
     })
     .await;
 }
