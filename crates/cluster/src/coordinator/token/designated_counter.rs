@@ -186,7 +186,10 @@ impl CounterServerClient {
                 continue;
             }
 
-            let error = self.probe().await.err().map(|why| (why, self.blocks.has_quorum()));
+            // A probe also fails if the quorum forms or ends while it runs.
+            let had_quorum = self.blocks.has_quorum();
+            let failure = self.probe().await.err();
+            let error = failure.map(|why| (why, had_quorum && self.blocks.has_quorum()));
             self.publish_use(error.is_none());
 
             let node = self.link.address();
