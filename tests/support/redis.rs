@@ -130,16 +130,11 @@ impl Redis {
             .unwrap_or_else(|| panic!("redis-cli {args:?} failed on port {}", self.port))
     }
 
-    /// Writes a membership record for a cluster of `nodes` nodes, so that the node can vote without
-    /// bootstrap or recovery.
+    /// Writes a membership record for a cluster of `nodes` nodes, without a cluster ID. Use it only
+    /// for a state that `bootstrap` cannot create.
     pub fn seed_membership(&self, nodes: usize) {
-        self.seed_membership_with_max_ttl(nodes, 300_000);
-    }
-
-    /// Writes a membership record for a cluster of `nodes` nodes with the given `max_ttl_ms`.
-    pub fn seed_membership_with_max_ttl(&self, nodes: usize, max_ttl_ms: u64) {
         let record = format!(
-            "redlockd/1 run_id={} max_ttl_ms={max_ttl_ms} counter=quorum listed_ms=0 id=0 seats={} replid={} \
+            "redlockd/1 run_id={} max_ttl_ms=300000 counter=quorum listed_ms=0 id=0 seats={} replid={} \
              prefixes=lock:@{} nodes={}",
             self.info("run_id"),
             vec!["0"; nodes].join(","),

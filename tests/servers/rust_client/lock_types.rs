@@ -113,6 +113,7 @@ async fn old_proxies_respect_new_lock_types() {
         .spawn()
         .await;
     old.ready().await;
+    old.wait_for_voting(3).await;
     let new = cluster.proxy().start().await;
 
     let mut old_client = old.client().await;

@@ -281,6 +281,7 @@ async fn a_proxy_starts_without_a_quorum_and_serves_when_there_is_one() {
     proxy.wait_for_voting(2).await;
     for dead in &addresses[2..] {
         wait_for_node_state(&proxy, dead, NodeState::Down, &["refused"]).await;
+        wait_for_node_state(&proxy_without_id, dead, NodeState::Down, &["refused"]).await;
     }
 
     assert_eq!(proxy_without_id.http_get("/readyz").await.0, 503);

@@ -73,12 +73,15 @@ async fn every_proxy_lists_remote_waiters_until_they_leave() {
         &["waits: bob (waiting ", "waits: eve (waiting "],
     );
 
+    let has_report = |node: &Redis| !node.cli(&["KEYS", "redlockd:waits:*"]).is_empty();
+    assert!(cluster.nodes.iter().any(has_report));
+
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
     until("the waiters to leave", async || (list_waits(&other).await.waiters == 0).then_some(()))
         .await;
     release(&mut client, &held.lock_id).await;
     until("the wait reports to be deleted", async || {
-        cluster.keys_on(&[0, 1, 2]).iter().all(|key| !key.contains("waits")).then_some(())
+        (!cluster.nodes.iter().any(has_report)).then_some(())
     })
     .await;
 }

@@ -250,7 +250,9 @@ async fn resizing_with_the_quorum_counter_loses_no_lease() {
 async fn an_invalid_change_or_a_dry_run_changes_nothing() {
     let mut cluster = Deployment::nodes(4).patient().without_bootstrap();
     builder_for(&cluster, 1).bootstrap().await;
-    let proxy = start_proxy_for(&cluster, 4).await;
+    // A leftover bootstrap flag must not initialise the standby servers.
+    let proxy = builder_for(&cluster, 4).flags(&BOOTSTRAP_NOW).spawn().await;
+    proxy.ready().await;
 
     cluster.nodes[3].kill();
     until("one node to be down and two on standby", || async {

@@ -146,7 +146,7 @@ async fn blocked_servers_whose_rivals_have_stopped() {
 
     let empty = Deployment::nodes(2).without_bootstrap();
     let urls = [empty.urls(), vec![cluster.nodes[2].url()]].concat();
-    let blocked = cluster.proxy().urls(&urls).spawn().await;
+    let blocked = cluster.proxy().urls(&urls).flags(&BOOTSTRAP_NOW).spawn().await;
     for node in &empty.nodes {
         until("the block", || async { record(node).filter(|it| &*it.run_id == "blocked") }).await;
     }

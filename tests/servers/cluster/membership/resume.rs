@@ -166,6 +166,6 @@ async fn a_snapshot_from_before_the_change_to_wait_does_not_resume() {
     cluster.nodes[0].kill();
     cluster.nodes[0].restart();
 
-    let proxy = cluster.proxy().spawn().await;
+    let proxy = cluster.proxy().flags(&BOOTSTRAP_NOW).spawn().await;
     wait_for_quarantine(&proxy, 0).await;
 }

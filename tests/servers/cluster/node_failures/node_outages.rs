@@ -141,6 +141,8 @@ async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
     let addresses: Vec<String> = cluster.nodes.iter().map(Redis::address).collect();
     let dead = [0, 2, 4];
     let live = [1, 3];
+    let deletions = |cluster: &Cluster| live.map(|node| cluster.nodes[node].command_count("del"));
+    let deletions_before = deletions(&cluster);
 
     fault.inject(&mut cluster, &dead);
     // Cover every phase, from the first call on the old connections until all reconnections have
@@ -189,10 +191,9 @@ async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
 
     until("no key on a live node", || async { cluster.keys_on(&live).is_empty().then_some(()) })
         .await;
-    let cleaned: u64 = live.iter().map(|node| cluster.nodes[*node].command_count("del")).sum();
     if fault == NodeOutage::Suspended {
         assert!(counted_yes.get() > 0, "no live node voted yes before the timeout");
-        assert!(cleaned > 0, "no live node deleted a key");
+        assert_ne!(deletions(&cluster), deletions_before, "no live node deleted a key");
     }
     assert_eq!(proxy.http_get("/readyz").await.0, 503);
 
