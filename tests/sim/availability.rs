@@ -30,6 +30,7 @@ pub async fn require_all_votes(
             let why = nodes.iter().map(|node| node.condition().1).find(|why| !why.is_empty())?;
             Some(format!("a node has not voted at proxy {proxy} for {limit:?}: {why}"))
         });
+
         match problem {
             None => return,
             Some(what) if world.shared.now() > deadline => return violate(world, "recovery", what),
@@ -62,6 +63,7 @@ impl Job {
             if deadline.take_if(|deadline| world.shared.now() > *deadline).is_some() {
                 violate(world, "recovery", format!("proxy {proxy} does not grant {name}"));
             }
+
             match Self::try_start(world, proxy, name).await {
                 Some(job) => return job,
                 None => world.shared.sleep(2 * POLL_INTERVAL).await,
@@ -87,6 +89,7 @@ pub async fn run_short_jobs(world: Arc<World>, proxy: usize, prefix: &str) {
         let Some(Job { client, held }) = Job::try_start(&world, proxy, &name).await else {
             continue;
         };
+
         client.write(&held).await;
         shared.sleep(shared.span(0, 1_500)).await;
         client.release(&held).await;

@@ -71,12 +71,15 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
 /// Requires that Bob gets the lock at proxy 1 within three seconds, and then stops the `crowd`.
 async fn check_bob_is_served(stage: &ScenarioDriver, crowd: Vec<tokio::task::JoinHandle<()>>) {
     stage.wait(500).await;
-    let (bob, asked) = (Arc::new(Client::new(&stage.world, "bob", 0)), stage.world.shared.now());
+
+    let bob = Arc::new(Client::new(&stage.world, "bob", 0));
+    let asked = stage.world.shared.now();
     let due = asked + Duration::from_secs(3);
     let granted = tokio::select! {
         granted = acquire_and_release(&bob, 1) => granted,
         () = stage.world.shared.time.until(due) => None,
     };
+
     stage.world.shared.state().history.recoveries.push(RecoveryCheck {
         name: "bob".to_owned(),
         asked,
@@ -107,6 +110,7 @@ async fn writer_among_readers(stage: ScenarioDriver) {
             {}
         })
     });
+
     check_bob_is_served(&stage, crowd.collect()).await;
 }
 
@@ -121,6 +125,7 @@ async fn multi_name_wait(stage: ScenarioDriver) {
     else {
         return;
     };
+
     let bobs = tokio::spawn(async move {
         let more = vec![LockName::new("orders/43").expect("a good name")];
         let both = LockRequest { more, ..bob.request("orders/42", 1_000, wait) };
@@ -129,12 +134,14 @@ async fn multi_name_wait(stage: ScenarioDriver) {
         bob.release(&held).await;
     });
     stage.wait(500).await;
+
     let carols = tokio::spawn(async move {
         let wants = carol.request("orders/42", 10_000, wait);
         let Outcome::Held(held) = carol.acquire(1, &wants, wait, None).await else { return };
         carol.world.shared.sleep(Duration::from_secs(3)).await;
         carol.release(&held).await;
     });
+
     stage.wait(2_000).await;
     alice.release(&held).await;
     let _ = (bobs.await, carols.await);
@@ -155,6 +162,7 @@ async fn acquire_hold_and_release(
     let want = LockRequest { mode, ..caller.request("orders/42", 10_000, wait) };
     let Outcome::Held(held) = caller.acquire(proxy, &want, wait, None).await else { return None };
     let granted = caller.world.shared.now();
+
     caller.world.shared.sleep(holds).await;
     caller.release(&held).await;
     Some(granted)
@@ -173,9 +181,11 @@ async fn renewal_after_loss(stage: ScenarioDriver) {
         until: stage.world.shared.now(),
     };
     let alice = SessionClient::new(Arc::new(Client::new(&stage.world, "alice", 0)), habits);
+
     let keeps = tokio::spawn(async move {
         alice.acquire_and_listen(0, "orders/42", 1_000, Duration::from_secs(4)).await
     });
+
     stage.wait(100).await;
     stage.delay_requests(0, &[0, 1, 2], 1_500);
     let _ = keeps.await;
@@ -186,10 +196,12 @@ async fn renewal_after_loss(stage: ScenarioDriver) {
 /// A release that is queued behind a timed-out call must not wait for the node to return.
 async fn release_behind_a_hung_call(stage: ScenarioDriver) {
     let Some((alice, held)) = stage.try_acquire("alice", 0, LONG_TTL_MS).await else { return };
+
     stage.pause_server(1);
     stage.pause_server(2);
     let bob = stage.spawn_acquire_named("orders/43", "bob", 0, LONG_TTL_MS);
     stage.wait(10).await;
+
     alice.release(&held).await;
     let _ = bob.await;
 }
@@ -198,13 +210,17 @@ async fn release_behind_a_hung_call(stage: ScenarioDriver) {
 /// lease, no response may report it as lost.
 async fn bare_quorum_restart(stage: ScenarioDriver) {
     let Some((_ann, held)) = stage.acquire_on_bare_quorum("ann", LONG_TTL_MS).await else { return };
-    let (proxy, ttl) = (stage.world.proxy(0), Ttl::from_millis(LONG_TTL_MS, Ttl::LONGEST).unwrap());
+    let proxy = stage.world.proxy(0);
+    let ttl = Ttl::from_millis(LONG_TTL_MS, Ttl::LONGEST).unwrap();
     let is_held = async || proxy.renew(&held.granted.id, ttl).await.ok().map(|lease| lease.held);
+
     stage.restart_empty(0).await;
     stage.wait(500).await;
+
     stage.require("no denial of ann's lease", is_held().await != Some(false));
     let told = proxy.coordinator.get(&held.granted.id.name).await;
     stage.require("no word that ann's lock is free", !told.is_ok_and(|told| told.held.is_none()));
+
     stage.wait_for_voters(0, 3).await;
     stage.require("ann's renewal", is_held().await == Some(true));
 }
@@ -212,19 +228,22 @@ async fn bare_quorum_restart(stage: ScenarioDriver) {
 /// Checks that a failed acquire is cleaned up on a node whose script wrote the key and then aborted.
 async fn cleanup_after_an_aborted_script(stage: ScenarioDriver) {
     let has_locks = || {
-        let (now, state) = (stage.world.shared.now(), stage.world.shared.state());
+        let now = stage.world.shared.now();
+        let state = stage.world.shared.state();
         state.sites[0]
             .server
             .keys(state.sites[0].wall_clock(now))
             .iter()
             .any(|(key, ..)| key.starts_with("lock:"))
     };
+
     // The other nodes fail too, but only after node 0 runs scripts again.
     for site in [1, 2] {
         stage.set_out_of_memory(site, true);
     }
     stage.delay_requests(0, &[1, 2], 500);
     stage.world.shared.state().routes[0][0].fails_one_in = 1;
+
     let acquire =
         |number| stage.spawn_acquire_named(&format!("orders/{number}"), "ann", 0, LONG_TTL_MS);
     // A script can abort before its first write, so send several batches.
@@ -234,6 +253,7 @@ async fn cleanup_after_an_aborted_script(stage: ScenarioDriver) {
         stage.wait(10).await;
     }
     stage.require("a key from the aborted script", has_locks());
+
     stage.world.shared.state().routes[0][0].fails_one_in = 0;
     futures::future::join_all(attempts).await;
     stage.wait(3_000).await;
@@ -245,6 +265,7 @@ async fn release_on_a_cut_connection(stage: ScenarioDriver) {
     let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
         return;
     };
+
     // Let the probes and the lease's metadata pass, so that the release is the next call.
     stage.wait(1_400).await;
     stage.world.shared.state().routes[0][2].cuts_one_in = 1;
@@ -252,8 +273,10 @@ async fn release_on_a_cut_connection(stage: ScenarioDriver) {
     stage.wait(5).await;
     stage.world.shared.state().routes[0][2].cuts_one_in = 0;
     stage.wait(2_000).await;
+
     let keys = {
-        let (now, state) = (stage.world.shared.now(), stage.world.shared.state());
+        let now = stage.world.shared.now();
+        let state = stage.world.shared.state();
         state.sites[2].server.keys(state.sites[2].wall_clock(now))
     };
     stage.require(
@@ -267,6 +290,7 @@ async fn shorter_adoption(stage: ScenarioDriver) {
     let Some((_ann, held)) = stage.try_acquire("ann", 0, LONG_TTL_MS).await else {
         return stage.require("ann's lock", false);
     };
+
     let groups = &stage.world.proxy(1).coordinator;
     let mut adoption =
         groups.adoption(held.granted.id.clone(), Ttl::from_millis(500, Ttl::LONGEST).unwrap(), 1);
@@ -274,6 +298,7 @@ async fn shorter_adoption(stage: ScenarioDriver) {
         "the adoption",
         groups.adopt(&mut adoption, groups.now()).await.is_ok_and(|lease| lease.held),
     );
+
     stage.wait(2_000).await;
     stage.try_acquire("bob", 1, LONG_TTL_MS).await;
 }

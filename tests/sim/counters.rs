@@ -82,15 +82,18 @@ async fn two_counters(stage: ScenarioDriver) {
 /// whose token is from the new block, and for Alice, whose first vote predates the block.
 async fn voters_store_the_block(stage: ScenarioDriver) {
     stage.acquire_and_release("alice", 0).await;
+
     stage.delay_requests(0, &[1], 60_000);
     stage.delay_requests(0, &[2], 5_000);
     let alice = stage.spawn_acquire("alice", 0, LONG_TTL_MS);
     stage.wait(50).await;
+
     stage.delay_requests(0, &[0], 60_000);
     stage.set_out_of_memory(2, true);
     stage.world.repoint_hostname(1, COUNTER);
     stage.wait(2_500).await;
     stage.set_out_of_memory(2, false);
+
     stage.acquire_and_release("bob", 1).await;
     let _ = alice.await;
 }
@@ -99,19 +102,23 @@ async fn voters_store_the_block(stage: ScenarioDriver) {
 /// votes for Alice together with node 2.
 async fn recovered_nodes_store_the_block(stage: ScenarioDriver) {
     stage.acquire_and_release("alice", 0).await;
+
     stage.delay_requests(0, &[0], 9_000);
     stage.delay_requests(0, &[1], 60_000);
     stage.set_out_of_memory(2, true);
     stage.world.repoint_hostname(1, COUNTER);
     stage.wait(2_500).await;
     stage.set_out_of_memory(2, false);
+
     stage.delay_requests(1, &[2], 300);
     stage.acquire_and_release("bob", 1).await;
     stage.wait(500).await;
+
     stage.restart_empty(0).await;
     stage.wait_for_voters(1, 3).await;
     stage.wait(5_000).await;
     stage.wait_for_voters(0, 2).await;
+
     stage.acquire_and_release("alice", 0).await;
 }
 
@@ -119,16 +126,17 @@ async fn recovered_nodes_store_the_block(stage: ScenarioDriver) {
 async fn one_block_for_one_counter(stage: ScenarioDriver) {
     stage.world.repoint_hostname(1, COUNTER);
     stage.acquire_and_release("bob", 1).await;
+
     for _ in 0..4 {
         for site in [COUNTER, OTHER_COUNTER] {
             stage.world.shared.state().sites[site].server.delete(KEY);
         }
+
         // Use different locks, because requests for one lock would be serialized.
-        let (carol, dave) = (
-            stage.spawn_acquire_named("orders/43", "carol", 0, 20),
-            stage.spawn_acquire_named("orders/44", "dave", 1, 20),
-        );
+        let carol = stage.spawn_acquire_named("orders/43", "carol", 0, 20);
+        let dave = stage.spawn_acquire_named("orders/44", "dave", 1, 20);
         let _ = (carol.await, dave.await);
+
         stage.acquire_and_release("alice", 0).await;
         stage.acquire_and_release("bob", 1).await;
     }
@@ -139,15 +147,18 @@ async fn one_block_for_one_counter(stage: ScenarioDriver) {
 async fn block_superseded(stage: ScenarioDriver) {
     stage.acquire_and_release("alice", 0).await;
     stage.wait(100).await;
+
     stage.world.shared.state().sites[2].server.delete(BLOCK_KEY);
     stage.delay_requests(0, &[1], 3_000);
     stage.stall_requests(0, &[2], Some(|op| matches!(op, Operation::RaiseBlock { .. })));
     let alice = stage.spawn_acquire("alice", 0, LONG_TTL_MS);
     stage.wait(50).await;
+
     stage.world.shared.state().sites[COUNTER].server.delete(KEY);
     let bob = stage.spawn_acquire_named("orders/43", "bob", 1, LONG_TTL_MS).await;
     stage.wait(50).await;
     stage.stall_requests(0, &[2], None);
+
     stage.require(
         "both locks",
         bob.is_ok_and(|bob| bob.is_some()) && alice.await.is_ok_and(|alice| alice.is_some()),
@@ -157,6 +168,7 @@ async fn block_superseded(stage: ScenarioDriver) {
 /// Makes the designated counter reach the end of its token block.
 async fn block_exhausted(stage: ScenarioDriver) {
     stage.acquire_and_release("alice", 0).await;
+
     {
         let now = stage.world.shared.now();
         let site = &mut stage.world.shared.state().sites[COUNTER];
@@ -167,11 +179,13 @@ async fn block_exhausted(stage: ScenarioDriver) {
             .find(|(key, ..)| key == KEY)
             .and_then(|(_, text, _)| text);
         let text = String::from_utf8(stored.unwrap_or_default()).unwrap_or_default();
+
         if let [_, run_id, _, end] = text.split(' ').collect::<Vec<_>>()[..] {
             let last = end.parse::<u64>().unwrap_or_default() - 1;
             site.server.put(KEY, format!("run {run_id} {last} {end}").as_bytes(), None);
         }
     }
+
     for _ in 0..3 {
         stage.acquire_and_release("alice", 0).await;
     }
@@ -191,10 +205,12 @@ async fn quorum_counter_resync(stage: ScenarioDriver) {
     for _ in 0..3 {
         stage.acquire_and_release("alice", 0).await;
     }
+
     for node in [0, 1] {
         stage.restart_empty(node).await;
         stage.wait_for_voters(1, 3).await;
     }
+
     stage.delay_requests(1, &[2], 60_000);
     stage.acquire_and_release("bob", 1).await;
 }
@@ -203,9 +219,11 @@ async fn quorum_counter_resync(stage: ScenarioDriver) {
 /// before that reply arrives, and must not receive a token from it.
 async fn delayed_token_reply(stage: ScenarioDriver) {
     stage.acquire_and_release("alice", 0).await;
+
     stage.delay_replies(0, &[COUNTER], 80);
     let carol = stage.spawn_acquire_named("orders/43", "carol", 0, LONG_TTL_MS);
     stage.wait(10).await;
+
     stage.acquire_and_release("bob", 1).await;
     let _alice = stage.try_acquire("alice", 0, LONG_TTL_MS).await;
     let _ = carol.await;
@@ -214,8 +232,10 @@ async fn delayed_token_reply(stage: ScenarioDriver) {
 /// Restarts all servers empty and bootstraps a new cluster. Tokens must still increase.
 async fn total_data_loss(stage: ScenarioDriver) {
     stage.acquire_and_release("alice", 0).await;
+
     stage.wait(3_000).await;
     stage.world.restart_all_empty();
     stage.wait(1_000).await;
+
     stage.acquire_and_release("alice", 0).await;
 }

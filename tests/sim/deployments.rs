@@ -40,7 +40,8 @@ const CLIENTS: usize = 6;
 /// Executes the run for `seed`.
 pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResult {
     let rng = &mut StdRng::seed_from_u64(!seed);
-    let (nodes, proxies) = (*[1, 2, 3, 3, 3, 3, 5].choose(rng).unwrap(), rng.random_range(2..=4));
+    let nodes = *[1, 2, 3, 3, 3, 3, 5].choose(rng).unwrap();
+    let proxies = rng.random_range(2..=4);
     // With long leases, an attempt waits for votes for longer than a resync takes.
     let (ttl_ms, timeout_ms) = *[(1_000, 50), (3_000, 50), (30_000, 3_000)].choose(rng).unwrap();
     let size = WorldConfig {
@@ -56,9 +57,11 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
         },
         ..SIZE
     };
+
     let mut plan = FaultPlan::generate(rng, nodes, proxies, Duration::from_secs(20), None);
     // The protocol assumes that no node restarts while an old primary runs.
     plan.0.retain(|(_, fault)| !matches!(fault, Fault::Crash { .. }));
+
     let judged = simulate(seed, size, Assumptions::Guarded, verbose, async move |world| {
         let mut clients = JoinSet::new();
         (0..CLIENTS).for_each(|number| _ = clients.spawn(run_client(world.clone(), number)));
@@ -66,6 +69,7 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
         clients.shutdown().await;
         require_grants(&world).await;
     });
+
     keep_safety_violations(judged)
 }
 
@@ -95,8 +99,10 @@ fn lock_name(world: &World, proxy: usize, number: usize) -> String {
 
 /// Acquires, renews and releases locks, mostly through one proxy. Never returns.
 pub async fn run_client(world: Arc<World>, number: usize) {
-    let (shared, home) = (&world.shared, number % world.size.proxies);
+    let shared = &world.shared;
+    let home = number % world.size.proxies;
     let client = Arc::new(Client::new(&world, format!("client {number}"), 0));
+
     loop {
         shared.sleep(shared.span(0, 300)).await;
         let proxy = if shared.one_in(5) { proxy_like(&world, home) } else { home };
@@ -107,12 +113,14 @@ pub async fn run_client(world: Arc<World>, number: usize) {
             Duration::ZERO,
         );
         want.mode = if shared.one_in(6) { HoldMode::Shared } else { HoldMode::Alone };
+
         let Outcome::Held(mut held) =
             client.acquire(proxy, &want, Duration::from_secs(4), None).await
         else {
             continue;
         };
         client.write(&held).await;
+
         for _ in 0..pick(&world, 4) {
             shared.sleep(shared.up_to(ttl.as_duration() / 2)).await;
             if !client.may_use(&held) {
@@ -121,6 +129,7 @@ pub async fn run_client(world: Arc<World>, number: usize) {
             let ttl = world.proxy(proxy).coordinator.clamp_ttl(ttl);
             client.renew(&mut held, ttl).await;
         }
+
         if client.release(&held).await == Some(ReleaseOutcome::Released) && shared.one_in(4) {
             held.proxy = proxy_like(&world, home);
             client.use_stale_lock_id(held, Duration::ZERO).await;
@@ -129,7 +138,8 @@ pub async fn run_client(world: Arc<World>, number: usize) {
 }
 
 async fn run_incidents(world: &Arc<World>) {
-    let (shared, mut has_failed_over) = (&world.shared, false);
+    let shared = &world.shared;
+    let mut has_failed_over = false;
     for _ in 0..2 + pick(world, 3) {
         // Leases that are granted while the routes to one node drop them are stored on only some nodes.
         let site = pick(world, world.size.nodes);
@@ -142,6 +152,7 @@ async fn run_incidents(world: &Arc<World>) {
         (0..world.size.proxies)
             .filter(|_| !shared.one_in(4))
             .for_each(|proxy| set_filter(proxy, None));
+
         match pick(world, 8) {
             0 | 1 if !has_failed_over => {
                 has_failed_over = true;
@@ -151,6 +162,7 @@ async fn run_incidents(world: &Arc<World>) {
             3 => change_max_ttl(world).await,
             _ => restart(world, (site + 1) % world.size.nodes).await,
         }
+
         (0..world.size.proxies).for_each(|proxy| set_filter(proxy, None));
     }
 }
@@ -163,9 +175,12 @@ async fn restart(world: &Arc<World>, node: usize) {
         .inject(world)
         .await;
     shared.sleep(shared.span(300, 1_500)).await;
-    let (proxy, delay) = (pick(world, world.size.proxies), shared.span(2_200, 2_950));
+
+    let proxy = pick(world, world.size.proxies);
+    let delay = shared.span(2_200, 2_950);
     shared.state().routes[proxy][site].retransmission_delay = delay;
     shared.sleep(shared.span(2_000, 3_000)).await;
+
     shared
         .state()
         .routes
@@ -176,14 +191,17 @@ async fn restart(world: &Arc<World>, node: usize) {
 /// Promotes stale replicas of some nodes. The old primaries keep serving some proxies, which a
 /// partition may separate from the others.
 async fn fail_over(world: &Arc<World>) {
-    let (shared, WorldConfig { nodes, proxies, max_ttl, .. }) = (&world.shared, world.size);
+    let shared = &world.shared;
+    let WorldConfig { nodes, proxies, max_ttl, .. } = world.size;
     let mut order = Vec::from_iter(0..nodes);
     shared.with_rng(|rng| order.shuffle(rng));
     let (replaced, others) = order.split_at(1 + pick(world, nodes / 2 + 1));
     let (old_side, new_side) = others.split_at(nodes / 2 + 1 - replaced.len());
+
     let data =
         Vec::from_iter(replaced.iter().map(|node| shared.state().sites[*node].server.snapshot()));
     shared.sleep(shared.span(0, 300)).await;
+
     // Only the margin protects against a quorum of old primaries, and a list can shrink to those.
     let is_quorum = old_side.is_empty() || shared.state().has_changed_list;
     let span = shared.up_to(if is_quorum {
@@ -192,6 +210,7 @@ async fn fail_over(world: &Arc<World>) {
         2 * (FAILOVER_MARGIN + max_ttl.as_duration())
     });
     replaced.iter().zip(data).for_each(|(node, data)| world.promote_replica(*node, data));
+
     let is_partitioned = shared.one_in(2);
     for proxy in 0..proxies {
         let stays = shared.one_in(2);
@@ -203,6 +222,7 @@ async fn fail_over(world: &Arc<World>) {
         }
     }
     shared.sleep(span).await;
+
     for node in replaced {
         (0..proxies).for_each(|proxy| world.repoint_hostname(proxy, *node));
         world.stop_server(*node);
@@ -211,10 +231,12 @@ async fn fail_over(world: &Arc<World>) {
 
 /// Sets a list that lacks at most one of the configured nodes.
 async fn change_node_list(world: &Arc<World>) {
-    let (nodes, omitted) = (world.size.nodes, pick(world, 2 * world.size.nodes));
+    let nodes = world.size.nodes;
+    let omitted = pick(world, 2 * world.size.nodes);
     let names = Vec::from_iter(
         (0..nodes).filter(|node| *node != omitted).map(|node| Arc::from(format!("n{node}"))),
     );
+
     world.shared.state().has_changed_list = true;
     let groups = world.proxy(pick(world, world.size.proxies)).coordinator.clone();
     crash_during(world, groups.weakest().set_nodes(&names)).await;
@@ -236,6 +258,7 @@ async fn crash_during(world: &Arc<World>, command: impl Future) {
             world.replace_proxy(proxy, world.shared.span(0, 1_000)).await;
         }
     };
+
     _ = tokio::join!(biased; crash, timeout(limit, command));
 }
 
@@ -245,9 +268,12 @@ async fn require_grants(world: &Arc<World>) {
     // A list change can wait for a quarantine and for two lease times, and the reverse.
     let limit: RunTime =
         6 * world.size.max_ttl.as_duration() + FAILOVER_MARGIN + Duration::from_secs(15);
+
     for proxy in 0..2 {
-        let (client, name, asked) =
-            (Arc::new(Client::new(world, "the last", 0)), lock_name(world, proxy, 0), shared.now());
+        let client = Arc::new(Client::new(world, "the last", 0));
+        let name = lock_name(world, proxy, 0);
+        let asked = shared.now();
+
         let mut granted = None;
         while granted.is_none() && shared.now() < asked + limit {
             match client
@@ -263,6 +289,7 @@ async fn require_grants(world: &Arc<World>) {
                 _ => shared.sleep(Duration::from_millis(500)).await,
             }
         }
+
         shared.state().history.recoveries.push(RecoveryCheck {
             name,
             asked,

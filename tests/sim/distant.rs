@@ -20,6 +20,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         size,
         script: |stage| boxed(load_with_faults(stage)),
     };
+
     vec![
         load("distant load", SIZE),
         load("distant load, five nodes", WorldConfig { nodes: 5, ..SIZE }),
@@ -64,9 +65,11 @@ async fn move_away(stage: &ScenarioDriver) {
 async fn load_with_faults(stage: ScenarioDriver) {
     move_away(&stage).await;
     let stage = Arc::new(stage);
+
     let client = async |number: usize| {
         stage.wait(3 * number as u64).await;
-        let (name, mut grants) = (format!("jobs/{}", number % 6), 0);
+        let name = format!("jobs/{}", number % 6);
+        let mut grants = 0;
         for _ in 0..12 {
             let proxy = usize::from(number == 7);
             if let Ok(Some((client, held))) = stage
@@ -78,9 +81,11 @@ async fn load_with_faults(stage: ScenarioDriver) {
             }
             stage.wait(number as u64).await;
         }
+
         // Clients 2 to 5 have no competitor.
         stage.require("grants for an uncontended lock", !(2..6).contains(&number) || grants == 12);
     };
+
     let faults = async {
         stage.wait(40).await;
         stage.world.shared.state().sites.iter_mut().for_each(|site| site.server.flush_scripts());
@@ -91,6 +96,7 @@ async fn load_with_faults(stage: ScenarioDriver) {
         stage.wait(200).await;
         stage.restart_empty(0).await;
     };
+
     futures::join!(join_all((0..8).map(client)), faults);
 }
 
@@ -99,14 +105,17 @@ async fn load_with_faults(stage: ScenarioDriver) {
 async fn resent_set(stage: ScenarioDriver) {
     move_away(&stage).await;
     stage.wait(100).await;
+
     let key = "lock:orders/42";
     stage.world.shared.state().sites[2].server.put(key, b"another program", None);
     stage.delay_replies(0, &[2], 100);
+
     if let Some((client, held)) = stage.try_acquire("alice", 0, LONG_TTL_MS).await {
         client.release(&held).await;
     }
     stage.world.shared.state().sites[2].server.delete(key);
     stage.wait(500).await;
+
     let now = stage.world.shared.now();
     let is_left = {
         let site = &stage.world.shared.state().sites[2];
@@ -121,6 +130,7 @@ async fn raised_base(stage: ScenarioDriver) {
     stage.acquire_and_release("alice", 0).await;
     stage.acquire_and_release("bob", 1).await;
     stage.wait(100).await;
+
     for site in 0..stage.world.size.nodes {
         stage.world.shared.state().sites[site].server.put_field(
             COUNTERS_KEY,
@@ -128,6 +138,7 @@ async fn raised_base(stage: ScenarioDriver) {
             b"4000000000000000",
         );
     }
+
     stage.acquire_and_release("alice", 0).await;
     stage.acquire_and_release("bob", 1).await;
 }
@@ -158,9 +169,11 @@ async fn distant_minority(stage: ScenarioDriver) {
         let Some((client, held)) = stage.try_acquire("alice", 0, LONG_TTL_MS).await else {
             continue;
         };
+
         let started = stage.world.shared.now();
         client.release(&held).await;
         fastest = fastest.min(stage.world.shared.now() - started);
     }
+
     stage.require("a release in two round trips", fastest < Duration::from_millis(90));
 }

@@ -28,6 +28,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         size: WorldConfig { nodes, proxies, counter: FencingCounterKind::Quorum, ..SIZE },
         script,
     };
+
     vec![
         scenario("distant waiter", 1, 2, |stage| boxed(distant_waiter(stage, LOCK, 1, 1))),
         scenario("distant waiter and handovers", 5, 2, |stage| {
@@ -65,6 +66,7 @@ impl Workers {
                 let client = Arc::new(Client::new(&stage.world, format!("w{proxy}.{number}"), 0));
                 let request = LockRequest { slots, ..client.request(name, LONG_TTL_MS, WAIT) };
                 let grants = workers.grants.clone();
+
                 workers.tasks.spawn(async move {
                     while let Outcome::Held(held) =
                         client.acquire(proxy, &request, WAIT, None).await
@@ -76,6 +78,7 @@ impl Workers {
                 });
             }
         }
+
         workers
     }
 

@@ -144,12 +144,15 @@ impl FaultPlan {
         let count = rng.random_range(0..10);
         let at = |rng: &mut StdRng| millis(rng, 100, until.as_millis() as u64);
         let mut plan: Vec<(RunTime, Fault)> = Vec::new();
+
         for _ in 0..count {
-            let (at, fault) = (at(rng), tolerated_fault(rng, nodes, proxies));
+            let at = at(rng);
+            let fault = tolerated_fault(rng, nodes, proxies);
             if let Fault::Crash { site, keeps: SurvivingData::Snapshot, .. } = fault {
                 plan.push((at.saturating_sub(millis(rng, 50, 3_000)), Fault::Save { site }));
             }
             plan.push((at, fault));
+
             // Empty the counter repeatedly, faster than restarting from the current time could
             // compensate for.
             if matches!(fault, Fault::Crash { keeps: SurvivingData::Nothing, .. })
@@ -163,6 +166,7 @@ impl FaultPlan {
                     )
                 };
                 plan.extend((1..8).map(again));
+
                 // Meanwhile, let writes reach only some of the nodes.
                 for (proxy, site) in
                     (0..proxies).flat_map(|proxy| (0..nodes).map(move |site| (proxy, site)))
@@ -175,6 +179,7 @@ impl FaultPlan {
                     }
                 }
             }
+
             // Model a correlated failure, such as a bad switch, that hits other nodes at the same
             // instant.
             if rng.random_bool(0.2) {
@@ -185,6 +190,7 @@ impl FaultPlan {
                 );
             }
         }
+
         if let Some(breakage) = breakage {
             for _ in 0..rng.random_range(1..4) {
                 let happens = at(rng);
@@ -196,6 +202,7 @@ impl FaultPlan {
                 );
             }
         }
+
         plan.sort_by_key(|(at, _)| *at);
         Self(plan)
     }
@@ -225,6 +232,7 @@ impl FaultPlan {
                 fault.inject(&world).await;
             });
         }
+
         while tasks.join_next().await.is_some() {}
     }
 }
@@ -235,8 +243,10 @@ fn millis(rng: &mut StdRng, from: u64, to: u64) -> Duration {
 
 /// Returns a random baseline fault, under which all guarantees must hold.
 fn tolerated_fault(rng: &mut StdRng, nodes: usize, proxies: usize) -> Fault {
-    let (site, proxy) = (rng.random_range(0..=nodes), rng.random_range(0..proxies));
+    let site = rng.random_range(0..=nodes);
+    let proxy = rng.random_range(0..proxies);
     let span = if rng.random_bool(0.7) { millis(rng, 5, 400) } else { millis(rng, 400, 4_000) };
+
     match rng.random_range(0..12) {
         // After any data loss, the counter must restart above all tokens that it has issued.
         0 if site == nodes && rng.random_bool(0.5) => {
@@ -261,6 +271,7 @@ impl SevereFault {
     fn generate(self, rng: &mut StdRng, nodes: usize) -> Vec<Fault> {
         let mut sites: Vec<usize> = (0..nodes).collect();
         sites.shuffle(rng);
+
         let crash =
             |rng: &mut StdRng, site, keeps| Fault::Crash { site, down: millis(rng, 1, 50), keeps };
         let leap = |rng: &mut StdRng, site, back| Fault::ClockStep {
@@ -268,6 +279,7 @@ impl SevereFault {
             by: millis(rng, 100, 20_000),
             back,
         };
+
         match self {
             Self::Forgets => vec![crash(rng, sites[0], SurvivingData::Nothing)],
             Self::ForgetsSome => vec![crash(rng, sites[0], SurvivingData::Some)],
@@ -296,6 +308,7 @@ impl Fault {
         if let Self::Crash { keeps, .. } = &mut fault {
             *keeps = SurvivingData::Everything;
         }
+
         match &mut fault {
             Self::Crash { site, .. }
             | Self::Stop { site, .. }
@@ -331,6 +344,7 @@ impl Fault {
                 shared.fault(server(world, site), "locks are deleted", Duration::ZERO);
                 world.delete_keys(site, "lock:");
             }
+
             Self::Blackhole { proxy, site, requests, replies, span } => {
                 let until = shared.fault(
                     route_name(world, proxy, site),
@@ -348,8 +362,10 @@ impl Fault {
                     span,
                 );
                 let line = &mut shared.state().routes[proxy][site];
-                (line.slow, line.slow_until) = (by, until);
+                line.slow = by;
+                line.slow_until = until;
             }
+
             Self::Flushes { site, span } => {
                 let until = shared.fault(server(world, site), "scripts are flushed", span);
                 while shared.now() < until {
@@ -357,6 +373,7 @@ impl Fault {
                     shared.sleep(shared.span(1, 20)).await;
                 }
             }
+
             Self::Cuts { proxy, site, span } => {
                 shared.fault(route_name(world, proxy, site), "cuts", span);
                 shared.state().routes[proxy][site].cuts_one_in = 4;
@@ -369,11 +386,13 @@ impl Fault {
                 shared.sleep(span).await;
                 shared.state().routes[proxy][site].fails_one_in = 0;
             }
+
             Self::StopProxy { proxy, span } => {
                 world.proxy(proxy).pause(span);
                 shared.sleep(span).await;
             }
             Self::KillProxy { proxy, span } => world.replace_proxy(proxy, span).await,
+
             Self::ClockStep { site, by, back } => {
                 let us = i64::try_from(by.as_micros()).expect("short");
                 shared.fault(
@@ -394,17 +413,20 @@ async fn crash(world: &Arc<World>, site: usize, down: Duration, keeps: Surviving
     if !shared.state().sites[site].up {
         return;
     }
+
     shared.fault(server(world, site), format_args!("killed, keeps {keeps:?}"), down);
     let wires = shared.state().sites[site].crash();
     for wire in wires {
         wire.cut(shared, &world.proxy(wire.proxy).gate, "connection reset by a server that died");
     }
     shared.sleep(down).await;
+
     // Draw the random number first, because doing so locks the shared state.
     let luck: u64 = shared.with_rng(rand::RngCore::next_u64);
     let mut state = shared.state();
     let site = &mut state.sites[site];
     site.paused_until = RunTime::ZERO;
+
     let mut key = 0_u32;
     site.restart(|_| {
         key += 1;
@@ -414,6 +436,7 @@ async fn crash(world: &Arc<World>, site: usize, down: Duration, keeps: Surviving
             SurvivingData::Some => luck >> (key % 64) & 1 == 1,
         }
     });
+
     if let Some(copy) = site.snapshot.take().filter(|_| keeps == SurvivingData::Snapshot) {
         site.server.restore(copy);
     }

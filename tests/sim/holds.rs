@@ -26,6 +26,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         size: WorldConfig { nodes, moves, max_ttl: ttl(TTL_MS), ..SIZE },
         script,
     };
+
     vec![
         scenario("length of a hold", 3, false, |stage| boxed(length_of_a_hold(stage))),
         scenario("hold and restarts", 3, false, |stage| boxed(hold_and_restarts(stage))),
@@ -76,6 +77,7 @@ impl ScenarioDriver {
             "no lock for a rival",
             self.try_acquire("rival", proxy, TTL_MS).await.is_none(),
         );
+
         let status = self.world.proxy(proxy).coordinator.get(&crate::partial::name(LOCK)).await;
         let left =
             status.ok().and_then(|status| status.held).map_or(Duration::ZERO, |held| held.left);
@@ -99,7 +101,8 @@ impl ScenarioDriver {
 
     /// Returns the lock's value and expiry on each node of the group that starts at `first_site`.
     pub fn copies(&self, first_site: usize) -> Vec<Option<(Vec<u8>, RunTime)>> {
-        let (now, state) = (self.world.shared.now(), self.world.shared.state());
+        let now = self.world.shared.now();
+        let state = self.world.shared.state();
         state.sites[first_site..first_site + self.world.size.nodes]
             .iter()
             .map(|site| site.locks(now).pop())
@@ -113,6 +116,7 @@ impl ScenarioDriver {
             "copies: {:?}",
             Vec::from_iter(copies.iter().map(|copy| copy.as_ref().map(|copy| copy.1)))
         ));
+
         let is_equal =
             |copy: &Option<(Vec<u8>, RunTime)>| match copy.as_ref().zip(copies[0].as_ref()) {
                 // The nodes' clocks run at different rates.
@@ -121,6 +125,7 @@ impl ScenarioDriver {
                 }
                 None => !is_held && copy.is_none(),
             };
+
         self.require(
             if is_held { "equal copies of the hold" } else { "no copy of an ended hold" },
             copies.iter().all(is_equal),
@@ -136,8 +141,10 @@ impl ScenarioDriver {
 
 /// A hold lasts its whole time on nodes with fast clocks, but its lease never exceeds `max_ttl`.
 async fn length_of_a_hold(stage: ScenarioDriver) {
-    let (sent, hold_for) = (stage.world.shared.now(), Duration::from_secs(20));
+    let sent = stage.world.shared.now();
+    let hold_for = Duration::from_secs(20);
     let Some(id) = stage.long_hold(0, &[], hold_for).await else { return };
+
     let validity = stage.world.proxy(0).check(&id).await.ok().and_then(|lease| lease.validity);
     stage.require(
         "a validity within max_ttl",
@@ -147,6 +154,7 @@ async fn length_of_a_hold(stage: ScenarioDriver) {
         "the whole hold on a quorum",
         stage.world.proxy(0).kept_until(&id) >= sent + hold_for,
     );
+
     stage.wait(20_200).await;
     stage.require("a lock after the hold", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
 }
@@ -158,10 +166,12 @@ async fn hold_and_restarts(stage: ScenarioDriver) {
         "the release",
         stage.world.proxy(0).release(&id, HOLD).await == Ok(ReleaseOutcome::Released),
     );
+
     for site in 0..stage.world.size.nodes {
         stage.restart_and_rejoin(site).await;
     }
     stage.require_hold(1).await;
+
     stage.lose_all_but_one().await;
     stage.require_hold(1).await;
     stage.require_ended(1, &id).await;
@@ -170,12 +180,15 @@ async fn hold_and_restarts(stage: ScenarioDriver) {
 /// Cancels a hold on all nodes but one. Long afterwards, that node is a source of a resync.
 async fn cancelled_hold(stage: ScenarioDriver) {
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+
     stage.drop_requests(0, &[2], Some(is_lease_traffic));
     stage.release(0, &id).await;
     stage.wait(10 * TTL_MS).await;
+
     stage.world.proxy(0).kill();
     stage.restart_empty(0).await;
     stage.wait_for_voters(1, 3).await;
+
     stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
 }
 
@@ -191,11 +204,13 @@ async fn hold_repair(stage: ScenarioDriver) {
 /// Restarts every node before any quarantine ends.
 async fn quick_rolling_restart(stage: ScenarioDriver) {
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+
     for site in 0..3 {
         stage.restart_empty(site).await;
         stage.wait(700).await;
     }
     stage.wait_for_voters(1, 3).await;
+
     stage.require_hold(1).await;
     stage.require_ended(1, &id).await;
 }
@@ -206,6 +221,7 @@ async fn shortened_hold(stage: ScenarioDriver) {
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
     stage.start_repairs(1);
     stage.wait(6_000).await;
+
     stage.drop_requests(0, &[2], Some(is_lease_traffic));
     stage.stop_holding();
     let span = Duration::from_secs(30);
@@ -213,15 +229,18 @@ async fn shortened_hold(stage: ScenarioDriver) {
         .inject(&stage.world)
         .await;
     let heals = stage.world.shared.now() + span;
+
     stage.require(
         "the release",
         stage.world.proxy(0).release(&id, Duration::from_secs(1)).await
             == Ok(ReleaseOutcome::Released),
     );
+
     stage.world.proxy(0).kill();
     stage.world.shared.time.until(heals - Duration::from_millis(100)).await;
     stage.restart_empty(0).await;
     stage.wait_for_voters(1, 3).await;
+
     stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
 }
 
@@ -243,6 +262,7 @@ async fn move_and_cancel(stage: &ScenarioDriver, stale: &[usize]) {
         action.starts_with("moved")
     };
     (0..2).for_each(|proxy| stage.drop_requests(proxy, stale, Some(drops_moved_hold)));
+
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
     stage.migrate(EU).await;
     stage.require_hold(1).await;
@@ -270,12 +290,15 @@ async fn stale_hold_in_a_destination(stage: ScenarioDriver) {
     let nodes = stage.world.size.nodes;
     let stale = Vec::from_iter(0..=nodes / 2);
     move_and_cancel(&stage, &stale).await;
+
     let reads_holds = |op: &Operation| matches!(op, Operation::ReadHoldIndex { .. });
     (0..2).for_each(|proxy| {
         stage.drop_requests(proxy, &Vec::from_iter(nodes + 1..=2 * nodes), Some(reads_holds))
     });
+
     stage.require("the migration", stage.start_migration(0, PREFIX, DEFAULT_GROUP).await);
     stage.wait(10_000).await;
+
     let copies = stage.copies(0);
     stage.require(
         "only the stale copies",
@@ -286,6 +309,7 @@ async fn stale_hold_in_a_destination(stage: ScenarioDriver) {
 /// Grants a hold after the migration has copied the holds, but before the prefix is frozen.
 async fn hold_after_the_last_copy(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
+
     // Proxy 1 cannot read the hold index, so only proxy 0 advances the migration.
     let reads_holds = |op: &Operation| matches!(op, Operation::ReadHoldIndex { .. });
     stage.drop_requests(1, &BOTH_GROUPS, Some(reads_holds));
@@ -294,10 +318,12 @@ async fn hold_after_the_last_copy(stage: ScenarioDriver) {
         &BOTH_GROUPS,
         Some(|op| matches!(op, Operation::Record { change, .. } if change.new.contains('^'))),
     );
+
     stage.require("the migration", stage.start_migration(0, PREFIX, EU).await);
     stage.wait(TTL_MS + 1_000).await;
     stage.long_hold(1, &[], HOLD).await;
     stage.stall_requests(0, &BOTH_GROUPS, None);
+
     stage.require_group(1, EU, 10 * TTL_MS).await;
     stage.require_hold(1).await;
 }

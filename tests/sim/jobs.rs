@@ -34,6 +34,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         size: WorldConfig { nodes, proxies: nodes, ..SIZE },
         script: |stage| boxed(simultaneous_callers(stage)),
     };
+
     let holds = |name, nodes, moves| ScriptedScenario {
         name,
         size: WorldConfig {
@@ -45,6 +46,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         },
         script: |stage| boxed(random_holds(stage)),
     };
+
     vec![
         regions("simultaneous callers", 3),
         regions("simultaneous callers of five nodes", 5),
@@ -56,7 +58,8 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
 
 /// Lets a caller next to each node request a new lock, with random distances between the nodes.
 async fn simultaneous_callers(stage: ScenarioDriver) {
-    let (shared, nodes) = (&stage.world.shared, stage.world.size.nodes);
+    let shared = &stage.world.shared;
+    let nodes = stage.world.size.nodes;
     for (proxy, site) in (0..nodes)
         .flat_map(|proxy| (0..nodes).map(move |site| (proxy, site)))
         .filter(|(a, b)| a != b)
@@ -64,20 +67,22 @@ async fn simultaneous_callers(stage: ScenarioDriver) {
         let route = NetworkRoute::fixed(shared.span(2, 60));
         shared.state().routes[proxy][site] = route;
     }
+
     for round in 0..4 {
         let call = async |proxy| {
             shared.sleep(shared.span(0, 10)).await;
-            let (sent, request) = (
-                shared.now(),
-                stage.request(&format!("caller {proxy}"), &format!("jobs/{round}"), 30_000),
-            );
-            let (proxy, cancel) = (stage.world.proxy(proxy), CancelSignal::default());
+            let sent = shared.now();
+            let request =
+                stage.request(&format!("caller {proxy}"), &format!("jobs/{round}"), 30_000);
+            let proxy = stage.world.proxy(proxy);
+            let cancel = CancelSignal::default();
             proxy
                 .acquire(&request, &cancel, |served_for, validity| {
                     sent + served_for + validity.as_duration()
                 })
                 .await
         };
+
         let outcomes = join_all((0..nodes).map(call)).await;
         stage.require(
             "a winner or an error",
@@ -97,15 +102,19 @@ enum Expected {
 /// Runs random operations on a hold. Each misses a minority of the nodes, and another node may
 /// restart just as those return.
 async fn random_holds(stage: ScenarioDriver) {
-    let (shared, WorldConfig { nodes, moves, .. }) = (&stage.world.shared, stage.world.size);
+    let shared = &stage.world.shared;
+    let WorldConfig { nodes, moves, .. } = stage.world.size;
     (0..2).filter(|_| !moves).for_each(|proxy| stage.start_repairs(proxy));
-    let (mut expected, mut first_site) = (Expected::Free, 0);
+
+    let mut expected = Expected::Free;
+    let mut first_site = 0;
     for _ in 0..6 {
         let mut sites = Vec::from_iter(first_site..first_site + nodes);
         let missed = shared.with_rng(|rng| {
             sites.shuffle(rng);
             rng.random_range(0..=nodes / 2)
         });
+
         let lets_it_expire = !matches!(expected, Expected::Free) && shared.one_in(4);
         let span =
             if lets_it_expire { shared.span(9_000, 10_000) } else { shared.span(1_000, 5_000) };
@@ -116,6 +125,7 @@ async fn random_holds(stage: ScenarioDriver) {
         }
         let heals = shared.now() + span;
         stage.wait(500).await;
+
         expected = operate(
             &stage,
             expected,
@@ -124,10 +134,12 @@ async fn random_holds(stage: ScenarioDriver) {
         )
         .await;
         shared.time.until(heals).await;
+
         if shared.one_in(2) {
             stage.restart_empty(sites[missed]).await;
         }
         stage.wait(REPAIR_MS).await;
+
         if moves && shared.one_in(2) {
             stage.migrate(if first_site == 0 { EU } else { DEFAULT_GROUP }).await;
             stage.require(
@@ -136,6 +148,7 @@ async fn random_holds(stage: ScenarioDriver) {
             );
             first_site = if first_site == 0 { nodes + 1 } else { 0 };
         }
+
         stage.require_equal_copies(first_site, !matches!(expected, Expected::Free));
     }
 }
@@ -149,17 +162,17 @@ async fn operate(
     missed: &[usize],
 ) -> Expected {
     let number = usize::from(stage.world.shared.one_in(2));
-    let (proxy, lock, pick) = (
-        stage.world.proxy(number),
-        name(LOCK),
-        stage.world.shared.with_rng(|rng| rng.random_range(0..4)),
-    );
+    let proxy = stage.world.proxy(number);
+    let lock = name(LOCK);
+    let pick = stage.world.shared.with_rng(|rng| rng.random_range(0..4));
     let kept = if keep_for == SHORT_HOLD { Expected::Free } else { Expected::Released };
+
     stage.stop_holding();
     stage
         .world
         .shared
         .note(format_args!("jobs: operation {pick} through proxy {number} misses {missed:?}"));
+
     let (is_done, next) = match expected {
         Expected::Free => {
             let request =
@@ -196,6 +209,7 @@ async fn operate(
             )
         }
     };
+
     stage.require("the operation", is_done);
     next
 }

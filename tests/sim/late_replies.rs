@@ -25,6 +25,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         },
         script: |stage| boxed(majority_pauses(stage)),
     };
+
     vec![
         scenario("pause of the only node", 1),
         scenario("pause of two nodes of three", 3),

@@ -29,6 +29,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         size: WorldConfig { nodes, ..SIZE },
         script,
     };
+
     vec![
         scenario("late tombstone", 3, |stage| boxed(run(stage, Released::Grant, HoldMode::Alone))),
         scenario("late tombstone of an earlier attempt", 3, |stage| {
@@ -87,6 +88,7 @@ fn deliver_tombstone(stage: &ScenarioDriver, sites: &[usize], id: &LockId) {
     let member = TombstoneKind::Released.member(&format!("lock:{NAME}"), &id.value);
     let script =
         format!("return redis.call('ZADD', 'redlockd:ended', '9000000000000', '{member}')");
+
     let now = stage.world.shared.now();
     for site in sites {
         let host = &mut stage.world.shared.state().sites[*site];

@@ -94,6 +94,7 @@ impl ScenarioDriver {
         };
         let holds =
             held.parts().unwrap_or_else(|| vec![held.clone()]).into_iter().map(declare).collect();
+
         let groups = &self.world.proxy(0).coordinator;
         let caller = Arc::new(CallerInfo { holds, refuses: true, ..CallerInfo::default() });
         let spec = AcquireRequest { caller, wait: WAIT, ..request.spec(groups.now()) };
@@ -108,10 +109,12 @@ async fn missed_release_and_two_restarts(stage: ScenarioDriver) {
         return;
     };
     stage.without(0, &[2], stage.release(0, &id)).await;
+
     for node in [0, 1] {
         stage.restart_and_rejoin(node).await;
         stage.require_not_renewed(1, &id).await;
     }
+
     stage.require_ended(1, &id).await;
     stage.require("a lock for bob", stage.try_acquire("bob", 1, LONG_TTL_MS).await.is_some());
 }
@@ -122,10 +125,12 @@ async fn minimum_hold_on_fast_clocks(stage: ScenarioDriver) {
     let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
         return;
     };
+
     stage.stop_holding();
     let hold = Duration::from_secs(40);
     let ends = stage.world.shared.now() + hold;
     stage.require("the release", stage.world.proxy(0).release(&id, hold).await.is_ok());
+
     stage.wait_until_just_before(ends - Duration::from_millis(18)).await;
     stage.require(
         "no lock during the minimum hold",
@@ -140,6 +145,7 @@ async fn adoption_after_a_missed_release(stage: ScenarioDriver) {
         return;
     };
     stage.without(0, &[2], stage.release(0, &id)).await;
+
     let groups = stage.world.proxy(1).coordinator.clone();
     for attempt in 1..=2 {
         let adopted = groups
@@ -163,6 +169,7 @@ async fn check_of_an_expiring_copy(stage: ScenarioDriver) {
     let proxy = stage.world.proxy(1);
     stage.require("the renewal", proxy.renew(&id, ttl(100)).await.is_ok_and(|lease| lease.held));
     stage.wait(50).await;
+
     stage.delay_replies(1, &[2], 500);
     for _ in 0..100 {
         stage.require("the check", proxy.check(&id).await.is_ok_and(|lease| lease.held));
@@ -173,12 +180,15 @@ async fn check_of_an_expiring_copy(stage: ScenarioDriver) {
 /// version 0.1.1, and the node with another copy restarts.
 async fn adoption_by_an_older_proxy(stage: ScenarioDriver) {
     stage.without(0, &[3, 4], stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS))).await;
+
     {
-        let (now, adopted) = (stage.world.shared.now(), format!("{0}.1.1.{0};ann", "7".repeat(32)));
+        let now = stage.world.shared.now();
+        let adopted = format!("{0}.1.1.{0};ann", "7".repeat(32));
         let site = &mut stage.world.shared.state().sites[1];
         let script = "return redis.call('SET', 'lock:orders/42', ARGV[1], 'KEEPTTL')";
         site.server.eval(site.wall_clock(now), script, &[adopted.as_bytes()]).unwrap();
     }
+
     stage.restart_and_rejoin(2).await;
     stage.require("no lock for bob", stage.try_acquire("bob", 1, LONG_TTL_MS).await.is_none());
 }
@@ -187,8 +197,10 @@ async fn adoption_by_an_older_proxy(stage: ScenarioDriver) {
 async fn renewal_after_a_partial_revocation(stage: ScenarioDriver) {
     let request = stage.request("ann", "orders/42", LONG_TTL_MS);
     let Some(id) = stage.without(0, &[2], stage.hold(0, &request)).await else { return };
+
     stage.drop_requests(1, &[1], Some(|op| matches!(op, Operation::Revoke { .. })));
     let _ = stage.world.proxy(1).coordinator.revoke(&id.name, None, RevokeMode::RunsOut).await;
+
     stage.require(
         "no renewal",
         !stage.world.proxy(0).renew(&id, ttl(LONG_TTL_MS)).await.is_ok_and(|lease| lease.held),
@@ -204,6 +216,7 @@ async fn late_earlier_attempt(stage: ScenarioDriver) {
         ..stage.request("ann", "orders/42", LONG_TTL_MS)
     };
     let Some(id) = stage.hold(0, &attempt(3)).await else { return };
+
     let groups = stage.world.proxy(1).coordinator.clone();
     stage.require(
         "no grant for the late attempt",
@@ -221,11 +234,13 @@ async fn tombstone_overflow(stage: ScenarioDriver) {
         return;
     };
     stage.without(0, &[2], stage.release(0, &id)).await;
+
     let overflow = "redis.call('DEL', 'redlockd:ended') return redis.call('ZADD', 'redlockd:ended', '9000000000000', 'overflow')";
     let now = stage.world.shared.now();
     for site in &mut stage.world.shared.state().sites[..2] {
         site.server.eval(site.wall_clock(now), overflow, &[]).unwrap();
     }
+
     stage.restart_and_rejoin(0).await;
     stage.require_ended(1, &id).await;
 }
@@ -234,16 +249,19 @@ async fn tombstone_overflow(stage: ScenarioDriver) {
 async fn delayed_repair(stage: ScenarioDriver) {
     let Some((_ann, held)) = stage.acquire_on_bare_quorum("ann", LONG_TTL_MS).await else { return };
     let id = held.granted.id;
+
     stage.stall_requests(1, &[2], Some(|op| matches!(op, Operation::Repair { .. })));
     stage.require(
         "the renewal",
         stage.world.proxy(1).renew(&id, ttl(LONG_TTL_MS)).await.is_ok_and(|lease| lease.held),
     );
     stage.wait(20).await;
+
     stage.release(0, &id).await;
     stage.wait(20).await;
     stage.stall_requests(1, &[2], None);
     stage.wait(200).await;
+
     let bob = stage.without(0, &[0], stage.try_acquire("bob", 0, LONG_TTL_MS)).await;
     stage.require("a lock for bob on nodes 1 and 2", bob.is_some());
 }
@@ -256,14 +274,17 @@ async fn late_acquire(stage: ScenarioDriver, mode: HoldMode) {
         &[2],
         Some(|op| matches!(op, Operation::Acquire { .. } | Operation::AcquireShared { .. })),
     );
+
     let request = LockRequest { mode, ..stage.request("ann", "orders/42", LONG_TTL_MS) };
     let Some(id) = stage.hold(0, &request).await else { return };
     let renewed = stage.world.proxy(1).renew(&id, ttl(LONG_TTL_MS)).await;
     stage.require("the renewal", renewed.is_ok_and(|lease| lease.held));
     stage.wait(20).await;
+
     stage.without(1, &[0], stage.release(1, &id)).await;
     stage.stall_requests(0, &[2], None);
     stage.wait(20).await;
+
     stage.require_ended(1, &id).await;
 }
 
@@ -274,6 +295,7 @@ async fn repair_beside_an_adopted_reader(stage: ScenarioDriver) {
     let request =
         LockRequest { mode: HoldMode::Shared, ..stage.request("ann", "orders/42", LONG_TTL_MS) };
     let Some(id) = stage.hold(0, &request).await else { return };
+
     let groups = stage.world.proxy(1).coordinator.clone();
     for (attempt, missed) in [(1, [1, 2]), (2, [0, 2])] {
         let mut adoption = groups.adoption(id.clone(), ttl(LONG_TTL_MS), attempt);
@@ -281,10 +303,12 @@ async fn repair_beside_an_adopted_reader(stage: ScenarioDriver) {
         let _ = stage.world.proxy(0).renew(&id, ttl(LONG_TTL_MS)).await;
         stage.wait(20).await;
     }
+
     stage.stop_holding();
     if stage.world.proxy(0).release(&id, Duration::ZERO).await == Ok(ReleaseOutcome::Released) {
         return stage.require_ended(1, &id).await;
     }
+
     let mut adoption = groups.adoption(id, ttl(LONG_TTL_MS), 3);
     let adopted = groups.adopt(&mut adoption, groups.now()).await;
     stage.require("the third adoption", adopted.is_ok_and(|lease| lease.held));
@@ -297,12 +321,15 @@ async fn restart_after_an_adoption(stage: ScenarioDriver) {
     let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
         return;
     };
+
     let groups = stage.world.proxy(1).coordinator.clone();
     let mut adoption = groups.adoption(id.clone(), ttl(LONG_TTL_MS), 1);
     let adopted = stage.without(1, &[2], groups.adopt(&mut adoption, groups.now())).await;
     stage.require("the adoption", adopted.is_ok_and(|lease| lease.held));
+
     stage.restart_and_rejoin(0).await;
     drop(stage.world.proxy(0).coordinator.release_unless_revoked(&id).await);
+
     stage.require("no lock for bob", stage.try_acquire("bob", 0, LONG_TTL_MS).await.is_none());
     let renewed = stage.world.proxy(1).renew(&adoption.new, ttl(LONG_TTL_MS)).await;
     stage.require("a renewal of the adopted lease", renewed.is_ok_and(|lease| lease.held));
@@ -317,10 +344,12 @@ async fn revoked_path(stage: ScenarioDriver, subtree: bool) {
     };
     let groups = stage.world.proxy(1).coordinator.clone();
     drop(groups.adopt(&mut groups.adoption(id, ttl(LONG_TTL_MS), 1), groups.now()).await);
+
     stage.stop_holding();
     for mode in [RevokeMode::RunsOut, RevokeMode::Now] {
         stage.require("the revocation", groups.revoke(&name("//a/b"), None, mode).await.is_ok());
     }
+
     for root in ["//a/b", "//a"] {
         let Some(id) = stage
             .hold(0, &LockRequest { subtree: true, ..stage.request("bob", root, 1_000) })
@@ -341,9 +370,11 @@ async fn retry_behind_a_waiter(stage: ScenarioDriver, mode: HoldMode) {
         ..stage.request("ann", "orders/42", LONG_TTL_MS)
     };
     stage.hold(0, &attempt(1)).await;
+
     // The response was lost, so Ann does not rely on the first lease.
     stage.stop_holding();
     stage.queue(stage.request("bob", "orders/42", 1_000)).await;
+
     let Some(id) = stage.hold(0, &attempt(2)).await else { return };
     stage.release(0, &id).await;
     stage.wait(100).await;
@@ -360,6 +391,7 @@ async fn second_lock_behind_a_writer(stage: ScenarioDriver, is_tree: bool) {
     let request = |name| LockRequest { mode, ..stage.request("ann", name, LONG_TTL_MS) };
     let Some(id) = stage.hold(0, &request(names[0])).await else { return };
     stage.queue(LockRequest { subtree: is_tree, ..stage.request("bob", names[1], 1_000) }).await;
+
     let newcomer = stage.world.proxy(1).coordinator.clone();
     stage.require(
         "no lock for a newcomer",
@@ -383,6 +415,7 @@ async fn deadlock_through_a_kept_key(stage: ScenarioDriver) {
 /// must not apply to the lease that Bob gets later.
 async fn revocation_of_a_kept_key(stage: ScenarioDriver) {
     let Some(id) = stage.hold(0, &stage.request("ann", "//a/x", LONG_TTL_MS)).await else { return };
+
     let request = LockRequest { subtree: true, wait: WAIT, ..stage.request("bob", "//a", 3_000) };
     let (bob, ()) = tokio::join!(stage.hold(0, &request), async {
         stage.wait(500).await;
@@ -392,6 +425,7 @@ async fn revocation_of_a_kept_key(stage: ScenarioDriver) {
         stage.wait(1_500).await;
         stage.release(0, &id).await;
     });
+
     let Some(bob) = bob else { return };
     let renewed = stage.world.proxy(1).renew(&bob, ttl(3_000)).await;
     stage.require("a renewal of bob's lease", renewed.is_ok_and(|lease| lease.held));
@@ -413,6 +447,7 @@ async fn names_become_free_in_turn(stage: ScenarioDriver) {
 async fn slow_first_attempt(stage: ScenarioDriver) {
     let groups = stage.world.proxy(0).coordinator.clone();
     stage.delay_requests(0, &[0, 1, 2], 600);
+
     let spec = AcquireRequest {
         wait: WAIT,
         min_validity_ms: 19_600,

@@ -69,6 +69,7 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
     let topology = *[Topology::Plain, Topology::Sentinel, Topology::Slots, Topology::Slots]
         .choose(rng)
         .unwrap();
+
     let mut possible =
         vec![CleanRestart, PlannedFailover, OneNodeLosesData, SnapshotRestart, TwoFailovers];
     possible.extend((topology != Topology::Plain).then_some(HiddenPrimary));
@@ -83,7 +84,9 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
         possible.extend((nodes > 1).then_some(Takeover));
     }
     let incidents = [(); 2].map(|()| *possible.choose(rng).unwrap());
-    let (resumes, is_quiet) = (rng.random_ratio(1, 3), rng.random_ratio(2, 3));
+    let resumes = rng.random_ratio(1, 3);
+    let is_quiet = rng.random_ratio(2, 3);
+
     let size = WorldConfig {
         nodes,
         proxies: PROXIES,
@@ -93,10 +96,12 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
         established: !resumes,
         ..SIZE
     };
+
     let mut plan = FaultPlan::generate(rng, nodes, PROXIES, Duration::from_secs(20), None);
     plan.0.retain(|(_, fault)| !is_quiet && !matches!(fault, Fault::Crash { .. }));
     // Under `wait`, the last proxy's file can still say `resume`.
     let first_resuming = if resumes { 0 } else { rng.random_range(1..=PROXIES) };
+
     let mut judged = simulate(seed, size, Assumptions::Guarded, verbose, async move |world| {
         world.shared.note(format_args!("{topology:?}, {incidents:?}, resume: {resumes}"));
         world.shared.state().topology = topology;
@@ -106,15 +111,18 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
             world.install_proxy(Proxy::start(&world, number, false));
         }
         require_all_votes(&world, 0..PROXIES, MAX_PAUSE).await;
+
         // Without the command, that proxy would store `resume` while the other is cut off.
         if (1..PROXIES).contains(&first_resuming) {
             let groups = world.proxy(0).coordinator.clone();
             groups.weakest().set_data_loss_policy(DataLossPolicy::Wait).await.unwrap();
         }
+
         plan.0.iter_mut().for_each(|(at, _)| *at += world.shared.now());
         let mut clients = JoinSet::new();
         (0..4).for_each(|number| _ = clients.spawn(run_client(world.clone(), number)));
         let operator = Operator { world: world.clone(), topology, resumes, epoch: Cell::new(0) };
+
         tokio::join!(biased; plan.inject(world.clone()), async {
             for (number, incident) in incidents.into_iter().enumerate() {
                 // Tokens restart from the clocks, which differ by up to 5 s.
@@ -126,6 +134,7 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
         });
         clients.shutdown().await;
     });
+
     let is_restored = |incident: &Incident| match incident {
         CleanRestart | PlannedFailover => true,
         OneNodeLosesData => nodes > 1 && is_quiet,
@@ -151,7 +160,8 @@ struct Operator {
 impl Operator {
     /// Causes `incident`. If it should stop no job, also checks that with the lock `name`.
     async fn run(&self, incident: Incident, name: &str, is_quiet: bool) {
-        let (world, is_slots) = (&self.world, self.topology == Topology::Slots);
+        let world = &self.world;
+        let is_slots = self.topology == Topology::Slots;
         let is_harmless = match incident {
             Incident::CleanRestart => self.resumes,
             // New servers of several plain or Sentinel nodes wait for the in-use entries.
@@ -161,6 +171,7 @@ impl Operator {
         if !is_harmless || !is_quiet {
             return self.cause(incident, name).await;
         }
+
         let job = Job::start(world, 0, name).await;
         tokio::select! {
             biased;
@@ -178,8 +189,10 @@ impl Operator {
     }
 
     async fn cause(&self, incident: Incident, name: &str) {
-        let (world, shared) = (&self.world, &self.world.shared);
+        let world = &self.world;
+        let shared = &self.world.shared;
         let old = self.primaries();
+
         match incident {
             Incident::CleanRestart => self.restart(&old, SurvivingData::Everything).await,
             Incident::OneNodeLosesData => {
@@ -294,14 +307,17 @@ impl Operator {
 
     /// Restarts the nodes from a snapshot with a lease that has been released, and keeps renewing it.
     async fn restore_released_lease(&self, sites: &[usize], name: &str) {
-        let (world, shared) = (&self.world, &self.world.shared);
+        let world = &self.world;
+        let shared = &self.world.shared;
         let Job { client, held } = Job::start(world, 0, name).await;
         for site in sites.iter().copied() {
             Fault::Save { site }.inject(world).await;
         }
+
         let is_released = client.release(&held).await == Some(ReleaseOutcome::Released);
         shared.sleep(shared.span(0, 2_000)).await;
         self.restart(sites, SurvivingData::Snapshot).await;
+
         let deadline = shared.now() + FAILOVER_MARGIN + 2 * MAX_TTL;
         while is_released && shared.now() < deadline {
             let proxy = world.proxy(pick(world, PROXIES));
@@ -315,19 +331,25 @@ impl Operator {
 
     /// Lets one proxy grant locks on a primary that the other never sees, and whose writes are lost.
     async fn hide_primary(&self, incident: Incident, old: &[usize]) {
-        let (world, shared, data) = (&self.world, &self.world.shared, self.copy(old));
+        let world = &self.world;
+        let shared = &self.world.shared;
+        let data = self.copy(old);
         let start = |data: Vec<Snapshot>| {
             Vec::from_iter(old.iter().zip(data).map(|(old, data)| self.start_replica(*old, data)))
         };
-        let (hidden, last) = (start(data.clone()), start(data));
+        let hidden = start(data.clone());
+        let last = start(data);
+
         old.iter().for_each(|site| world.stop_server(*site));
         if incident == Incident::StaleSecondReplica {
             self.follow(old, &hidden);
         }
+
         self.cut_off(0, &hidden, 10 * HEAL_TIMEOUT).await;
         self.switch(&hidden);
         require_all_votes(world, 1..PROXIES, HEAL_TIMEOUT).await;
         shared.sleep(shared.span(1_000, 2_500)).await;
+
         hidden.iter().for_each(|site| world.stop_server(*site));
         match (incident, self.topology) {
             (Incident::StaleSecondReplica, _) => self.switch(&last),
@@ -340,19 +362,23 @@ impl Operator {
                 self.switch(old);
             }
         }
+
         // The hidden primary's host had the proxy that used it.
         world.replace_proxy(1, shared.span(0, 3_000)).await;
     }
 
     /// Leaves proxy 0 with a quorum that includes the old primary, and proxy 1 with the other nodes.
     async fn take_over(&self, old: &[usize]) {
-        let (world, span) = (&self.world, 3 * (FAILOVER_MARGIN + MAX_TTL));
+        let world = &self.world;
+        let span = 3 * (FAILOVER_MARGIN + MAX_TTL);
         let (old_side, new_side) = old.split_at(old.len() / 2 + 1);
         let new = self.start_replica(old[0], self.copy(old).remove(0));
+
         self.cut_off(0, new_side, span).await;
         self.cut_off(1, old_side, span).await;
         world.point_hostname(1, 0, new);
         world.shared.sleep(span).await;
+
         world.stop_server(old[0]);
         world.point_hostname(0, 0, new);
     }

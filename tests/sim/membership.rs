@@ -10,6 +10,7 @@ use crate::world::{SecondProxyConfig, WorldConfig};
 pub fn scenarios() -> Vec<ScriptedScenario> {
     // This is the length of the quarantine after a majority loses data.
     let minute = WorldConfig { max_ttl: ttl(LONG_TTL_MS), ..SIZE };
+
     vec![
         ScriptedScenario {
             name: "votes across a restart",
@@ -85,9 +86,11 @@ async fn votes_across_a_restart(stage: ScenarioDriver) {
     stage.delay_requests(0, &[1], 4_000);
     let alice = stage.spawn_acquire("alice", 0, LONG_TTL_MS);
     stage.wait(50).await;
+
     stage.delay_requests(0, &[0], 60_000);
     stage.restart_empty(0).await;
     stage.wait_for_voters(1, 3).await;
+
     stage.delay_requests(1, &[1], 60_000);
     let _bob = stage.try_acquire("bob", 1, LONG_TTL_MS).await;
     let _ = alice.await;
@@ -98,13 +101,16 @@ async fn votes_across_a_restart(stage: ScenarioDriver) {
 async fn renewal_across_a_restart(stage: ScenarioDriver) {
     let Some((alice, mut held)) = stage.try_acquire("alice", 0, 10_000).await else { return };
     stage.wait(4_000).await;
+
     stage.delay_requests(0, &[2], 60_000);
     stage.delay_requests(0, &[1], 3_500);
     let renewal = tokio::spawn(async move { alice.renew(&mut held, ttl(10_000)).await });
     stage.wait(50).await;
+
     stage.delay_requests(0, &[0], 60_000);
     stage.restart_empty(0).await;
     let _ = renewal.await;
+
     stage.delay_requests(1, &[1], 60_000);
     for _ in 0..40 {
         if stage.try_acquire("bob", 1, LONG_TTL_MS).await.is_some() {
@@ -121,10 +127,12 @@ async fn announcement_before_resync(stage: ScenarioDriver) {
     let lands = stage.delay_requests(0, &[1], 4_000);
     let alice = stage.spawn_acquire("alice", 0, LONG_TTL_MS);
     stage.wait(50).await;
+
     stage.delay_requests(0, &[0], 60_000);
     stage.set_out_of_memory(1, true);
     stage.restart_empty(0).await;
     stage.wait(3_000).await;
+
     let _bob = stage.try_acquire("bob", 1, LONG_TTL_MS).await;
     stage.wait_until_just_before(lands).await;
     stage.set_out_of_memory(1, false);
@@ -136,10 +144,12 @@ async fn two_servers_behind_a_hostname(stage: ScenarioDriver) {
     stage.world.repoint_hostname(1, 0);
     stage.wait_for_voters(1, 3).await;
     stage.wait(500).await;
+
     stage.delay_requests(0, &[2], 60_000);
     stage.delay_requests(1, &[1], 60_000);
-    let (alice, bob) =
-        (stage.spawn_acquire("alice", 0, LONG_TTL_MS), stage.spawn_acquire("bob", 1, LONG_TTL_MS));
+
+    let alice = stage.spawn_acquire("alice", 0, LONG_TTL_MS);
+    let bob = stage.spawn_acquire("bob", 1, LONG_TTL_MS);
     let _ = (alice.await, bob.await);
 }
 
@@ -171,14 +181,17 @@ async fn resync_restores_a_lock(stage: ScenarioDriver) {
 async fn conflicting_values(stage: ScenarioDriver) {
     stage.delay_requests(1, &[1], 300_000);
     let _alice = stage.try_acquire("alice", 1, LONG_TTL_MS).await;
+
     stage.delay_requests(0, &[0], 12_000);
     let carol = stage.spawn_acquire("carol", 0, LONG_TTL_MS);
     stage.wait(50).await;
+
     stage.delay_requests(0, &[1], 12_000);
     stage.restart_empty(0).await;
     let _ = carol.await;
     stage.wait_for_voters(2, 3).await;
     stage.wait(9_000).await;
+
     stage.delay_requests(2, &[2], 60_000);
     let _bob = stage.try_acquire("bob", 2, LONG_TTL_MS).await;
 }
@@ -198,10 +211,12 @@ async fn a_promoted_replica(stage: ScenarioDriver) {
 async fn largest_max_ttl(stage: ScenarioDriver) {
     let _alice = stage.try_acquire("alice", 0, LONG_TTL_MS).await;
     stage.wait(100).await;
+
     stage.world.proxy(0).kill();
     stage.restart_empty(0).await;
     stage.restart_empty(1).await;
     stage.wait(8_000).await;
+
     let _bob = stage.try_acquire("bob", 1, 1_000).await;
 }
 
@@ -210,8 +225,9 @@ async fn unrelated_node_list(stage: ScenarioDriver) {
     stage.world.repoint_hostname(1, 1);
     stage.world.repoint_hostname(1, 2);
     stage.wait_for_voters(1, 2).await;
-    let (alice, bob) =
-        (stage.spawn_acquire("alice", 0, 1_000), stage.spawn_acquire("bob", 1, 1_000));
+
+    let alice = stage.spawn_acquire("alice", 0, 1_000);
+    let bob = stage.spawn_acquire("bob", 1, 1_000);
     let _ = (alice.await, bob.await);
 }
 
@@ -219,10 +235,12 @@ async fn unrelated_node_list(stage: ScenarioDriver) {
 async fn forward_clock_step(stage: ScenarioDriver) {
     stage.delay_requests(0, &[2], 300_000);
     let _alice = stage.try_acquire("alice", 0, 10_000).await;
+
     stage.world.proxy(0).kill();
     stage.world.shared.state().sites[0].clock.offset_us += 5_000_000;
     stage.wait(6_500).await;
     stage.wait_for_voters(1, 3).await;
+
     stage.pause_server(1);
     let _bob = stage.try_acquire("bob", 1, LONG_TTL_MS).await;
 }

@@ -25,6 +25,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         max_ttl: Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap(),
         ..SIZE
     };
+
     vec![
         ScriptedScenario {
             name: "concurrent migrations",
@@ -79,11 +80,13 @@ async fn migration_and_back(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
     stage.require("the move", stage.start_migration(0, "orders/", EU).await);
     stage.wait(LONGEST_MS).await;
+
     let Some((ann, held)) = stage.try_acquire("ann", 0, LONGEST_MS).await else {
         return stage.require("ann's lock", false);
     };
     stage.wait(1_000).await;
     ann.release(&held).await;
+
     stage.start_migration(0, "orders/", DEFAULT_GROUP).await;
     stage.require("bob's lock", stage.try_acquire("bob", 0, LONGEST_MS).await.is_some());
 }
@@ -93,6 +96,7 @@ async fn migration_and_back(stage: ScenarioDriver) {
 async fn release_during_a_table_change(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
     let Some((ann, held)) = stage.acquire_on_bare_quorum("ann", LONGEST_MS).await else { return };
+
     stage.delay_requests(0, &[0], 500);
     let meanwhile = async {
         stage.require("the move", stage.start_migration(1, "jobs/", EU).await);
@@ -103,6 +107,7 @@ async fn release_during_a_table_change(stage: ScenarioDriver) {
         stage.restart_empty(0).await;
     };
     let (released, ()) = tokio::join!(biased; ann.release(&held), meanwhile);
+
     stage.require("no denial of ann's lease", released != Some(ReleaseOutcome::NotHeld));
 }
 
@@ -113,13 +118,17 @@ async fn check_during_migration(stage: ScenarioDriver) {
     let Some((_ann, held)) = stage.try_acquire("ann", 0, LONGEST_MS).await else {
         return stage.require("ann's lock", false);
     };
-    let (proxy, ttl) = (stage.world.proxy(0), Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap());
+    let proxy = stage.world.proxy(0);
+    let ttl = Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap();
+
     stage.require("the move", stage.start_migration(0, "orders/", EU).await);
     stage.wait(2_500).await;
+
     stage.drop_requests(0, &DESTINATION, Some(is_lease_traffic));
     stage.require("half a renewal", proxy.renew(&held.granted.id, ttl).await.is_err());
     stage.wait(20).await;
     stage.drop_requests(0, &DESTINATION, None);
+
     let left = proxy.check(&held.granted.id).await.ok().and_then(|lease| lease.validity);
     stage.require("time for ann", left.is_some_and(|left| left.as_millis() > 300));
     stage.wait(left.map_or(0, |left| left.as_millis()).saturating_sub(20)).await;
@@ -132,8 +141,9 @@ async fn partial_adoption(stage: ScenarioDriver, new_group_fails: bool) {
     stage.wait_for_voters(0, 3).await;
     stage.require("the move", stage.start_migration(0, "orders/", EU).await);
     stage.wait(2_500).await;
-    let (ann, revoked) =
-        (Arc::new(Client::new(&stage.world, "ann", 0)), LockName::new("orders/43").unwrap());
+
+    let ann = Arc::new(Client::new(&stage.world, "ann", 0));
+    let revoked = LockName::new("orders/43").unwrap();
     let both = LockRequest {
         more: vec![revoked.clone()],
         ..ann.request("orders/42", LONGEST_MS, Duration::ZERO)
@@ -141,17 +151,21 @@ async fn partial_adoption(stage: ScenarioDriver, new_group_fails: bool) {
     let Outcome::Held(held) = ann.acquire(0, &both, Duration::from_secs(1), None).await else {
         return stage.require("ann's locks", false);
     };
-    let (groups, id) = (stage.world.proxy(0).coordinator.clone(), &held.granted.id);
+
+    let groups = stage.world.proxy(0).coordinator.clone();
+    let id = &held.granted.id;
     stage.require(
         "the revocation",
         groups.revoke(&revoked, None, RevokeMode::RunsOut).await.is_ok(),
     );
+
     if new_group_fails {
         stage.drop_requests(0, &DESTINATION, Some(is_lease_traffic));
     }
     let response = groups.adopt(&mut groups.adoption(id.clone(), both.ttl, 1), groups.now()).await;
     let has_time = response.ok().filter(|lease| !lease.held).map(|lease| lease.validity.is_some());
     stage.require("time for ann if both groups keep it", has_time == Some(!new_group_fails));
+
     if !new_group_fails {
         drop(groups.release_unless_revoked(id).await);
         stage.wait(2_000).await;

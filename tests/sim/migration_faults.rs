@@ -32,6 +32,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
     };
     let scenario = |name, script| ScriptedScenario { name, size, script };
     let long = WorldConfig { max_ttl: ttl(10 * MAX_TTL_MS), ..size };
+
     vec![
         scenario("copy after the release", |stage| boxed(delayed_copy(stage, false))),
         scenario("copy after the commit", |stage| boxed(delayed_copy(stage, true))),
@@ -105,12 +106,15 @@ async fn delayed_copy(stage: ScenarioDriver, is_released_after_commit: bool) {
     stage.begin().await;
     stage.wait(MAX_TTL_MS - 1_000).await;
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
+
     stage.stall_requests(1, &DESTINATION, Some(|op| matches!(op, Operation::CopyLease { .. })));
-    let (proxy, renewed) = (stage.world.proxy(1), id.clone());
+    let proxy = stage.world.proxy(1);
+    let renewed = id.clone();
     tokio::spawn(async move {
         proxy.coordinator.renew(&renewed, ttl(MAX_TTL_MS), proxy.coordinator.now()).await
     });
     stage.wait(100).await;
+
     if is_released_after_commit {
         stage.require_group(0, EU, 2_500).await;
         stage.wait(100).await;
@@ -119,12 +123,14 @@ async fn delayed_copy(stage: ScenarioDriver, is_released_after_commit: bool) {
     stage.stall_requests(1, &DESTINATION, None);
     stage.require_group(0, EU, 2_500).await;
     stage.wait(200).await;
+
     stage.require_ended(0, &id).await;
 }
 
 /// Sends a release before the migration starts, and delivers it after the lease has been copied.
 async fn release_with_an_outdated_table(stage: ScenarioDriver) {
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
+
     stage.delay_requests(1, &[0, 1, 2, 4, 5, 6], 1_000);
     let meanwhile = async {
         stage.begin().await;
@@ -135,6 +141,7 @@ async fn release_with_an_outdated_table(stage: ScenarioDriver) {
         );
     };
     tokio::join!(biased; stage.release(1, &id), meanwhile);
+
     stage.hold_lock("bob", 0).await;
 }
 
@@ -143,6 +150,7 @@ async fn list_with_an_outdated_table(stage: ScenarioDriver) {
     stage.begin().await;
     stage.wait(MAX_TTL_MS - 500).await;
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
+
     stage.delay_requests(1, &[0, 1, 2, 4, 5, 6], 1_200);
     let query = LockPageQuery {
         prefix: NamePrefix::new(PREFIX).unwrap(),
@@ -152,6 +160,7 @@ async fn list_with_an_outdated_table(stage: ScenarioDriver) {
         owner: None,
     };
     let page = stage.world.proxy(1).coordinator.list(&query).await;
+
     stage.require_group(1, EU, 0).await;
     stage.require(
         "the lock in the listing",
@@ -164,6 +173,7 @@ async fn list_with_an_outdated_table(stage: ScenarioDriver) {
 async fn lease_after_an_unseen_commit(stage: ScenarioDriver, releases: bool) {
     stage.begin().await;
     stage.wait(MAX_TTL_MS - 500).await;
+
     stage.stall_requests(1, &DESTINATION, Some(|_| true));
     stage.drop_requests(1, &SOURCE, Some(is_bookkeeping_query));
     stage.drop_requests(
@@ -172,16 +182,19 @@ async fn lease_after_an_unseen_commit(stage: ScenarioDriver, releases: bool) {
         Some(|op| matches!(op, Operation::Record { change, .. } if change.new.contains(">eu "))),
     );
     stage.require_group(0, EU, 2_000).await;
+
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
     stage.delay_replies(1, &SOURCE, if releases { 0 } else { 1_500 });
     let learn_of_the_commit = async {
         stage.wait(50).await;
         stage.stall_requests(1, &DESTINATION, None);
     };
+
     if releases {
         tokio::join!(biased; stage.release(1, &id), learn_of_the_commit);
         return;
     }
+
     let proxy = stage.world.proxy(1);
     let (checked, ()) = tokio::join!(biased; proxy.check(&id), learn_of_the_commit);
     stage.require("the check", checked.is_ok_and(|lease| lease.held));
@@ -194,6 +207,7 @@ async fn acquire_with_an_outdated_table(stage: ScenarioDriver) {
     stage.begin().await;
     stage.require_group(0, EU, 2 * MAX_TTL_MS).await;
     stage.hold_lock("ann", 0).await;
+
     let bob = stage.spawn_acquire("bob", 1, MAX_TTL_MS);
     stage.wait(5).await;
     stage.stall_requests(1, &sites, None);
@@ -213,6 +227,7 @@ async fn dead_destination_counter(stage: ScenarioDriver) {
 async fn token_after_the_freeze(stage: ScenarioDriver) {
     stage.acquire_and_release_within(MAX_TTL_MS, "the first", 0).await;
     stage.begin().await;
+
     let is_commit = |op: &Operation| {
         let Operation::Ballot { request, .. } = op else { return false };
         request.starts_with("merge") && request.ends_with(" 1 0 -")
@@ -220,16 +235,19 @@ async fn token_after_the_freeze(stage: ScenarioDriver) {
     stage.stall_requests(0, &SOURCE, Some(is_commit));
     stage.wait(MAX_TTL_MS - 500).await;
     stage.drop_requests(1, &SOURCE, Some(is_bookkeeping_query));
+
     stage
         .wait_until(2_000, || {
             stage.world.proxy(0).coordinator.routes().phase(PREFIX) == Some(MigrationPhase::Frozen)
         })
         .await;
+
     stage.delay_requests(1, &[0, 1, 2, 4, 5, 6], 200);
     let ann = stage.spawn_acquire("ann", 1, MAX_TTL_MS);
     stage.wait(300).await;
     stage.stall_requests(0, &SOURCE, None);
     stage.require_group(0, EU, 1_000).await;
+
     if let Ok(Some((ann, held))) = ann.await {
         ann.release(&held).await;
     }
@@ -241,6 +259,7 @@ async fn token_after_the_freeze(stage: ScenarioDriver) {
 async fn abort_after_the_commit(stage: ScenarioDriver) {
     stage.begin().await;
     stage.wait(MAX_TTL_MS - 500).await;
+
     stage.stall_requests(1, &[0, 1, 2, 4, 5, 6], Some(|_| true));
     stage.drop_requests(
         0,
@@ -248,6 +267,7 @@ async fn abort_after_the_commit(stage: ScenarioDriver) {
         Some(|op| matches!(op, Operation::Record { change, .. } if change.new.contains(">eu "))),
     );
     stage.require_group(0, EU, 2_000).await;
+
     stage.stall_requests(1, &SOURCE, None);
     let table = stage.world.proxy(1).coordinator.start_migration(PREFIX, DEFAULT_GROUP).await;
     stage.require(
@@ -273,8 +293,10 @@ async fn dead_destination(stage: ScenarioDriver) {
     for node in SOURCE {
         stage.restart_and_rejoin(node).await;
     }
+
     DESTINATION.into_iter().for_each(|site| stage.pause_server(site));
     stage.require_group(0, DEFAULT_GROUP, 12_000).await;
+
     stage.require(
         "ann's renewal",
         stage.world.proxy(0).renew(&id, ttl(MAX_TTL_MS)).await.is_ok_and(|lease| lease.held),
@@ -298,17 +320,20 @@ async fn forced_move(stage: ScenarioDriver) {
     stage.begin().await;
     stage.require_group(0, EU, 2 * MAX_TTL_MS).await;
     stage.wait(1_000).await;
+
     // The lost group's tokens are ahead of the other group's, but not ahead of the clock.
     for _ in 0..3 {
         let Some(id) = stage.hold_lock("ann", 0).await else { return };
         stage.release(0, &id).await;
     }
     stage.hold_lock("ann", 0).await;
+
     for site in DESTINATION {
         stage.restart_empty(site).await;
         stage.world.shared.state().sites[site].crash();
     }
     stage.wait(500).await;
+
     let groups = stage.world.proxy(0).coordinator.clone();
     stage.require("no normal move", groups.start_migration(PREFIX, DEFAULT_GROUP).await.is_err());
     stage.require("the forced move", groups.force_migration(PREFIX, DEFAULT_GROUP).await.is_ok());
@@ -320,10 +345,12 @@ async fn total_power_loss(stage: ScenarioDriver) {
     stage.begin().await;
     stage.require_group(0, EU, 2 * MAX_TTL_MS).await;
     stage.hold_lock("ann", 0).await;
+
     (0..2).for_each(|proxy| stage.world.proxy(proxy).kill());
     for site in SOURCE.into_iter().chain(DESTINATION) {
         stage.restart_empty(site).await;
     }
     stage.restart_proxies(&RoutingTable::initial([(PREFIX.into(), EU.into())]));
+
     stage.acquire_and_release_within(MAX_TTL_MS + 3_000, "bob", 1).await;
 }

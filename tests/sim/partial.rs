@@ -95,6 +95,7 @@ impl ScenarioDriver {
             self.require(&format!("a lock for {}", request.client), false);
             return None;
         };
+
         self.wait(20).await;
         Some(held.granted.id)
     }

@@ -68,6 +68,7 @@ impl RunStatistics {
             judged.history.hash()
         );
         self.seeds.insert((seed, kind), line);
+
         self.runs += 1;
         self.busy += u64::from(tally.grants >= 10);
         self.tally.grants += tally.grants;
@@ -75,17 +76,20 @@ impl RunStatistics {
         self.tally.writes += tally.writes;
         self.tally.refused_writes += tally.refused_writes;
         self.faults += faults;
+
         for (why, count) in &judged.history.losses {
             *self.losses.entry(why).or_default() += count;
         }
         for word in &judged.history.session_events {
             *self.words.entry(word.kind).or_default() += 1;
         }
+
         self.stale_taken += stale_writes_accepted(&judged.history);
         let overlaps = overlaps(&judged.history);
         self.overlaps += overlaps;
         self.overlapping += u64::from(overlaps > 0);
         self.moved += judged.history.moved;
+
         if let Some(violation) = judged.violations.first() {
             self.failed.push((seed, kind, violation.to_string()));
         }
@@ -105,8 +109,10 @@ fn run_some(count: u64, variant: RunVariant) -> RunStatistics {
 
 /// Runs the seeds `from..=to` on all processors.
 pub fn run_all(from: u64, to: u64, variant: RunVariant) -> RunStatistics {
-    let (next, sum) = (AtomicU64::new(from), Mutex::new(RunStatistics::default()));
+    let next = AtomicU64::new(from);
+    let sum = Mutex::new(RunStatistics::default());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
+
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -123,6 +129,7 @@ pub fn run_all(from: u64, to: u64, variant: RunVariant) -> RunStatistics {
             });
         }
     });
+
     sum.into_inner().unwrap()
 }
 
@@ -173,9 +180,11 @@ fn replay(seed: u64, variant: RunVariant) {
             .unwrap_or_else(|| panic!("SIM_COUNTER={kind}: it is designated or quorum")),
         Err(_) => FencingCounterKind::Designated,
     };
+
     let judged = variant.run(seed, counter, true);
     judged.history.lines().iter().for_each(|line| println!("{line}"));
     println!("SIM_SEED={seed} hash {} {:?}", judged.history.hash(), judged.history.tally());
+
     assert!(judged.violations.is_empty(), "SIM_SEED={seed}: {:#?}", judged.violations);
 }
 
@@ -187,6 +196,7 @@ impl RunStatistics {
             self.losses.iter().map(|(why, count)| format!("{count} {why}")).collect();
         let words: Vec<String> =
             self.words.iter().map(|(said, count)| format!("{count} {said:?}")).collect();
+
         format!(
             "{} runs, {} with ten grants or more; {grants} leases, {} overlaps; {writes} writes, {refused_writes} stale ones \
              refused, {} taken; {} faults; attempts without a grant: {}; words of sessions: {}",
@@ -204,6 +214,7 @@ impl RunStatistics {
     fn write_csv(&self, name: &str) -> std::path::PathBuf {
         let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("sim");
         std::fs::create_dir_all(&directory).unwrap();
+
         let head = "seed,counter,hash,grants,losses,refused_stale_writes,faults".to_owned();
         let lines: Vec<String> =
             std::iter::once(head).chain(self.seeds.values().cloned()).collect();
@@ -223,10 +234,12 @@ impl RunStatistics {
                 self.runs
             );
         }
+
         // A few runs need not cover every outcome.
         if self.runs < MIN_RUNS_FOR_COVERAGE {
             return;
         }
+
         assert!(
             self.busy * 100 >= self.runs * 95,
             "only {} of {} runs granted ten leases",
@@ -235,6 +248,7 @@ impl RunStatistics {
         );
         assert!(self.tally.refused_writes > 0, "no seed refused a stale write");
         assert!(self.tally.losses > 0, "nobody ever lost");
+
         let occurred = |said| self.words.get(&said).is_some_and(|count| *count > 0);
         let lost = [
             ObservedEventKind::Lost { not_held: false },
@@ -285,8 +299,10 @@ fn every_guarantee_holds_during_prefix_migrations() {
         }
         return;
     }
+
     let sum = run_some(wanted_seeds().div_ceil(MIGRATION_DIVISOR), RunVariant::Migrations);
     println!("{}; names moved {} times", sum.summary(), sum.moved);
+
     if let Some((seed, kind, violation)) = sum.failed.iter().min() {
         panic!(
             "SIM_SEED={seed} SIM_COUNTER={kind} SIM_BREAKS=moves: {violation} ({} of {} runs failed)",
@@ -294,6 +310,7 @@ fn every_guarantee_holds_during_prefix_migrations() {
             sum.runs
         );
     }
+
     assert_eq!(sum.overlaps, 0);
     assert!(
         sum.runs < MIN_RUNS_FOR_COVERAGE || sum.moved * 4 > sum.runs,
@@ -311,11 +328,13 @@ fn check_variant(variant: RunVariant, name: &str) {
         }
         return;
     }
+
     let sum = run_some(wanted_seeds().div_ceil(MIGRATION_DIVISOR), variant);
     println!("{}", sum.summary());
     for (seed, kind, violation) in &sum.failed {
         println!("FAILED SIM_SEED={seed} SIM_COUNTER={kind} SIM_BREAKS={name}: {violation}");
     }
+
     assert!(sum.failed.is_empty(), "{} of {} runs failed", sum.failed.len(), sum.runs);
     assert!(
         sum.runs < 20 || sum.busy * 2 > sum.runs,
@@ -412,6 +431,7 @@ fn quarantine_and_tokens_protect_against_severe_faults() {
         if ["moves", "deployment", "stray", "maintenance", "healing"].contains(&breaks.as_str()) {
             return;
         }
+
         let wanted =
             SevereFault::ALL.into_iter().find(|(breakage, _)| format!("{breakage:?}") == breaks);
         let wanted = wanted.map(|(breakage, _)| breakage);
@@ -422,24 +442,29 @@ fn quarantine_and_tokens_protect_against_severe_faults() {
         );
         return wanted.map_or((), |breakage| replay(seed, RunVariant::Faults(Some(breakage))));
     }
+
     let seeds = wanted_seeds().div_ceil(SEVERE_FAULT_DIVISOR);
     println!(
         "| once to three times in a run | runs | with two holders at once | leases | overlaps | stale writes refused | taken |"
     );
     println!("| --- | --- | --- | --- | --- | --- | --- |");
+
     let mut broken = 0;
     for (breakage, what) in SevereFault::ALL {
         let sum = run_some(seeds, RunVariant::Faults(Some(breakage)));
-        let (grants, refused, taken) =
-            (sum.tally.grants, sum.tally.refused_writes, sum.stale_taken);
+        let grants = sum.tally.grants;
+        let refused = sum.tally.refused_writes;
+        let taken = sum.stale_taken;
         println!(
             "| {what} | {} | {} | {grants} | {} | {refused} | {taken} |",
             sum.runs, sum.overlapping, sum.overlaps
         );
+
         sum.write_csv(&format!("{breakage:?}"));
         sum.assert_passed(Some(breakage));
         broken += if breakage.assumptions() == Assumptions::Broken { sum.overlaps } else { 0 };
     }
+
     // A small sample can miss the overlap that shows that the oracle works.
     let overlaps_in = |seed| {
         run_all(seed, seed, RunVariant::Faults(Some(SevereFault::MajorityLosesKeys))).overlaps > 0
@@ -456,10 +481,12 @@ fn a_seed_always_produces_the_same_history() {
             })
             .collect()
     };
+
     let here = hashes();
     assert_eq!(here, hashes());
     // A new thread has its own Lua interpreter.
     assert_eq!(here, std::thread::spawn(hashes).join().unwrap());
+
     let different: std::collections::BTreeSet<&String> = here.iter().collect();
     assert_eq!(different.len(), here.len());
 }

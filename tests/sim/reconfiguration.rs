@@ -33,11 +33,13 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         size: WorldConfig { counter: FencingCounterKind::Quorum, ..scenario.size },
         ..scenario
     };
+
     let resizing = scenario("shrinking and growing", 3, SHORT_TTL_MS, |stage| {
         boxed(shrinking_and_growing(stage))
     });
     let random =
         scenario("random list changes", 3, SHORT_TTL_MS, |stage| boxed(random_list_changes(stage)));
+
     vec![
         scenario("stray proxy", 3, SHORT_TTL_MS, |stage| boxed(stray_proxy(stage))),
         scenario("rollout", 3, SHORT_TTL_MS, |stage| boxed(rollout(stage))),
@@ -110,8 +112,8 @@ impl ScenarioDriver {
 
     async fn wait_for_list(&self, proxy: usize, sites: &[usize]) {
         self.eventually(&format!("the list {sites:?}"), || {
-            let (settings, voting) =
-                (self.settings(proxy), self.world.proxy(proxy).coordinator.weakest().voting());
+            let settings = self.settings(proxy);
+            let voting = self.world.proxy(proxy).coordinator.weakest().voting();
             let is_stored =
                 sites.iter().all(|site| settings.nodes.contains(&format!("n{site}").into()));
             is_stored
@@ -131,18 +133,22 @@ impl ScenarioDriver {
     fn start_workload(&self, proxies: &[usize], must_survive: bool) -> Workload {
         let is_over = Arc::new(AtomicBool::new(false));
         let context = || (Self { world: self.world.clone() }, is_over.clone());
-        let ((stage, stops), first) = (context(), proxies[0]);
+
+        let (stage, stops) = context();
+        let first = proxies[0];
         let mut tasks = vec![tokio::spawn(async move {
             let Some((holder, mut held)) = stage.try_acquire("holder", first, SHORT_TTL_MS).await
             else {
                 return stage.require("a lock for the holder", !must_survive);
             };
+
             while !stops.load(Ordering::Relaxed) {
                 stage.wait(SHORT_TTL_MS / 5).await;
                 let before = held.ends;
                 if holder.clock.now() >= before {
                     return stage.require("a valid lease", !must_survive);
                 }
+
                 holder.renew(&mut held, ttl(SHORT_TTL_MS)).await;
                 if held.ends == before {
                     // A renewal can fail in the round trip between the writes to two nodes.
@@ -152,6 +158,7 @@ impl ScenarioDriver {
                 stage.require("every renewal", held.ends > before || !must_survive);
             }
         })];
+
         for &proxy in proxies {
             let (stage, stops) = context();
             tasks.push(tokio::spawn(async move {
@@ -167,6 +174,7 @@ impl ScenarioDriver {
                 }
             }));
         }
+
         Workload { is_over, tasks }
     }
 }
@@ -194,11 +202,13 @@ async fn rollout(stage: ScenarioDriver) {
 async fn shrinking_and_growing(stage: ScenarioDriver) {
     let proxies = stage.replace_proxies(&FIVE).await;
     let workload = stage.start_workload(&proxies, true);
+
     stage.change_nodes(proxies[0], &[1]).await;
     stage.change_nodes(proxies[1], &FIVE).await;
     stage.restart_empty(1).await;
     stage.wait_for_voters(proxies[0], 5).await;
     stage.change_nodes(proxies[0], &[2, 4, 5]).await;
+
     workload.stop().await;
 }
 
@@ -207,12 +217,15 @@ async fn shrinking_and_growing(stage: ScenarioDriver) {
 async fn random_list_changes(stage: ScenarioDriver) {
     let mut proxies = Vec::from(stage.replace_proxies(&FIVE).await);
     proxies.push(stage.add_proxy(&FIVE[..4]).await);
-    let (workload, shared) = (stage.start_workload(&proxies, false), &stage.world.shared);
+    let workload = stage.start_workload(&proxies, false);
+    let shared = &stage.world.shared;
+
     for _ in 0..10 {
         let (proxy, count) =
             shared.with_rng(|rng| (*proxies.choose(rng).unwrap(), rng.random_range(1..=5)));
         let sites: Vec<usize> =
             shared.with_rng(|rng| FIVE.choose_multiple(rng, count).copied().collect());
+
         match shared.with_rng(|rng| rng.random_range(0..5)) {
             0 => stage.restart_empty(sites[0]).await,
             1 => drop(stage.delay_requests(
@@ -224,6 +237,7 @@ async fn random_list_changes(stage: ScenarioDriver) {
         }
         shared.sleep(shared.up_to(Duration::from_secs(3))).await;
     }
+
     stage.wait(4_000).await;
     stage
         .eventually("a quorum", || stage.world.proxy(proxies[0]).coordinator.ready().is_ok())
@@ -239,9 +253,11 @@ async fn lease_on_a_removed_node(stage: ScenarioDriver) {
     else {
         return;
     };
+
     stage.change_nodes(0, &[0, 1, 2, 3]).await;
     let proxy = stage.world.proxy(0);
     stage.require("the renewal", proxy.renew(&id, ttl(TTL_MS)).await.is_ok_and(|lease| lease.held));
+
     stage.pause_server(4);
     stage.wait(20).await;
     stage.require(
@@ -263,6 +279,7 @@ async fn vote_of_a_removed_node(stage: ScenarioDriver) {
 /// Later, the proxy whose half lacks the first node also reaches a node of the other half.
 async fn competing_removals(stage: ScenarioDriver) {
     (0..2).for_each(|proxy| stage.world.proxy(proxy).kill());
+
     let changes_list = |op: &Operation| {
         let Operation::Record { change, .. } = op else { return false };
         !change.new.ends_with(" nodes=n0,n1,n2,n3")
@@ -274,6 +291,7 @@ async fn competing_removals(stage: ScenarioDriver) {
         proxy
     });
     stage.wait(20_000).await;
+
     for round in 0..80 {
         if round == 45 {
             stage.stall_requests(second, &[3], None);
@@ -294,14 +312,17 @@ async fn only_standby_nodes(stage: ScenarioDriver) {
     // A standby record is written after the node's next probe.
     stage.wait(1_200).await;
     [connected, 1].into_iter().for_each(|proxy| stage.world.proxy(proxy).kill());
+
     stage.delay_requests(0, &[2], 60_000);
     stage.restart_empty(2).await;
     let workload = stage.start_workload(&[0], true);
+
     let isolated =
         stage.world.add_proxy(&FIVE, NetworkRoute::usual(stage.world.size.latency)).number;
     stage.delay_requests(isolated, &[0, 1], 60_000);
     // This covers the wait for the unreachable node, the quarantine and a takeover of the recovery.
     stage.wait(12_000).await;
+
     stage.try_acquire("bob", isolated, SHORT_TTL_MS).await;
     workload.stop().await;
 }
@@ -320,6 +341,7 @@ async fn data_loss_while_lowering(stage: ScenarioDriver) {
     // Other proxies keep the quarantine as long as their configuration.
     let short = stage.world.add_proxy_with_max_ttl(ttl(1_000));
     stage.without(0, &[2], stage.hold(0, &stage.request("ann", "orders/42", TTL_MS))).await;
+
     stage.require(
         "the command",
         stage.world.proxy(0).coordinator.set_max_ttl(ttl(1_000)).await.is_ok(),
@@ -329,10 +351,12 @@ async fn data_loss_while_lowering(stage: ScenarioDriver) {
         "no longer lease",
         stage.spawn_acquire_named("other", "eve", 1, TTL_MS).await.unwrap().is_none(),
     );
+
     [0, 1].into_iter().for_each(|proxy| stage.world.proxy(proxy).kill());
     stage.restart_empty(0).await;
     stage.restart_empty(1).await;
     stage.wait(3_000).await;
+
     stage.try_acquire("bob", short.number, 1_000).await;
 }
 
@@ -346,6 +370,7 @@ async fn lowered_max_ttl(stage: ScenarioDriver) {
     stage
         .eventually("the lower value", || stage.settings(short).max_ttl == Duration::from_secs(1))
         .await;
+
     [0, 1].into_iter().for_each(|proxy| stage.world.proxy(proxy).kill());
     stage.restart_empty(0).await;
     stage.restart_empty(1).await;
@@ -354,6 +379,7 @@ async fn lowered_max_ttl(stage: ScenarioDriver) {
         "a lock after a short quarantine",
         stage.try_acquire("bob", short, 1_000).await.is_some(),
     );
+
     stage.require(
         "the second command",
         stage.world.proxy(short).coordinator.set_max_ttl(ttl(TTL_MS)).await.is_ok(),

@@ -55,12 +55,15 @@ impl RunConfig {
         let mut proxies = rng.random_range(1..=3);
         let until = Duration::from_millis(rng.random_range(6_000..12_000));
         let loses_one_in = *[0, 0, 30].choose(rng).expect("some");
+
         let kind = rng.random_range(0..9);
-        let (hurry, crowd) = (kind == 1, kind == 8 && breakage.is_none());
+        let hurry = kind == 1;
+        let crowd = kind == 8 && breakage.is_none();
         if hurry || crowd {
             proxies = proxies.max(2);
         }
         let habits = choose_workload(rng, kind, crowd, loses_one_in, until);
+
         let mut plan = FaultPlan::generate(rng, nodes, proxies, habits.until, breakage);
         if hurry || rng.random_bool(0.1) {
             plan.slow_down_counter(rng, nodes, proxies);
@@ -68,6 +71,7 @@ impl RunConfig {
         if crowd {
             plan = FaultPlan::default();
         }
+
         let latency = Duration::from_millis(*[1, 1, 1, 8].choose(rng).expect("some"));
         let holders = if hurry || crowd { 0 } else { *[0, 0, 1, 2].choose(rng).expect("some") };
         let longest = longest_ttl(&habits, holders);
@@ -82,6 +86,7 @@ impl RunConfig {
             second: SecondProxyConfig::Same,
             moves: false,
         };
+
         let clients = rng.random_range(4..=7);
         let revokes = rng.random_ratio(1, 3) && !crowd;
         Self {
@@ -114,6 +119,7 @@ fn choose_workload(
             loses_one_in,
             until,
         },
+
         // Change holders rapidly, while some proxies have a slow route to the counter.
         1 => {
             let names = rng.random_range(1..=3);
@@ -127,6 +133,7 @@ fn choose_workload(
                 until: until / 4,
             }
         }
+
         // Test fairness: many clients at every proxy wait for one lock, with no faults.
         _ if crowd => {
             let until = until / 2;
@@ -140,6 +147,7 @@ fn choose_workload(
                 until,
             }
         }
+
         _ => {
             let ttls: &[&[u64]] = &[
                 &[300, 1_000],
@@ -203,6 +211,7 @@ fn run(seed: u64, draw: RunConfig, breakage: Option<SevereFault>, verbose: bool)
                 Arc::new(Client::new(&world, format!("holder {number}"), habits.loses_one_in));
             tasks.spawn(SessionClient::new(client, habits.clone()).run());
         }
+
         if revokes {
             tasks.spawn(world::operator::revoke_randomly(
                 world.clone(),
@@ -213,8 +222,10 @@ fn run(seed: u64, draw: RunConfig, breakage: Option<SevereFault>, verbose: bool)
         if world.size.moves {
             tasks.spawn(world::operator::migrate_prefixes(world.clone(), habits.until));
         }
+
         plan.inject(world.clone()).await;
         while tasks.join_next().await.is_some() {}
+
         let names: Vec<String> = (0..habits.names).map(|name| format!("name-{name}")).collect();
         let longest = Duration::from_millis(longest_ttl(&habits, holders));
         settle(&world, &names, longest).await;
@@ -234,6 +245,7 @@ pub fn simulate<F: Future<Output = ()>>(
         .start_paused(true)
         .build()
         .expect("a runtime");
+
     let (history, found) = runtime.block_on(async {
         let world = World::new(seed, size, verbose);
         tokio::select! {
@@ -241,9 +253,11 @@ pub fn simulate<F: Future<Output = ()>>(
             () = scenario(world.clone()) => {}
             () = world.shared.time.until(MAX_RUN_TIME) => record_hang(&world, "the run to end"),
         }
+
         let state = &mut *world.shared.state();
         (std::mem::take(&mut state.history), std::mem::take(&mut state.violations))
     });
+
     let violations = check_history(&history, assumptions).into_iter().chain(found).collect();
     RunResult { history, violations }
 }
@@ -277,16 +291,19 @@ pub async fn settle(world: &Arc<World>, names: &[String], longest_ttl: Duration)
         shared.sleep(Duration::from_millis(5)).await;
     }
     record_leftovers(world);
+
     // The last fault may have put a quorum into quarantine.
     let longest_ttl = 2 * longest_ttl + shared.state().set_back;
     for name in names {
         let client = Arc::new(Client::new(world, "the last", 0));
         let wait = longest_ttl + longest_ttl / 100 + RETRY_ALLOWANCE;
-        let (asked, proxy) =
-            (shared.now(), shared.with_rng(|rng| rng.random_range(0..world.size.proxies)));
+        let asked = shared.now();
+        let proxy = shared.with_rng(|rng| rng.random_range(0..world.size.proxies));
+
         let outcome = client
             .acquire(proxy, &client.request(name, 400, wait), wait + RETRY_ALLOWANCE, None)
             .await;
+
         let granted = matches!(outcome, Outcome::Held(_)).then(|| shared.now());
         let recovery = RecoveryCheck {
             name: name.clone(),
@@ -295,6 +312,7 @@ pub async fn settle(world: &Arc<World>, names: &[String], longest_ttl: Duration)
             due: asked + wait + RETRY_ALLOWANCE,
         };
         shared.state().history.recoveries.push(recovery);
+
         if let Outcome::Held(held) = outcome {
             client.write(&held).await;
             client.release(&held).await;
@@ -319,6 +337,7 @@ fn record_leftovers(world: &World) {
                     .copied()
                     .or(moved)
                     .map(ToString::to_string);
+
                 state.history.leftovers.push(LeftoverKey {
                     node: format!("node {}", site.number),
                     key,

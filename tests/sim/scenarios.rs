@@ -33,16 +33,19 @@ fn run_scenario<F: Future<Output = ()>>(scenario: impl Fn(Arc<World>) -> F) -> V
     let histories = (1..=sample_of(SEEDS))
         .flat_map(|seed| both.map(|counter| (seed, counter)))
         .map(|(seed, counter)| {
-            let (scenario, size) = (&scenario, WorldConfig { counter, ..SIZE });
+            let scenario = &scenario;
+            let size = WorldConfig { counter, ..SIZE };
             let judged = simulate(seed, size, Assumptions::Hold, false, |world| async move {
                 // Wait until every proxy has connected.
                 world.shared.sleep(seconds(1)).await;
                 scenario(world.clone()).await;
                 settle(&world, &[NAME.to_owned()], seconds(15)).await;
             });
+
             assert!(judged.violations.is_empty(), "seed {seed}: {:#?}", judged.violations);
             judged.history
         });
+
     histories.collect()
 }
 
@@ -79,15 +82,19 @@ fn token(held: &HeldLease) -> u64 {
 #[test]
 fn two_clients_acquire_write_and_release_in_turn() {
     run_scenario(|world| async move {
-        let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
+        let alice = client(&world, "alice");
+        let bob = client(&world, "bob");
+
         let first = acquire(&alice, 0, 10_000).await;
         assert!(alice.write(&first).await);
         assert_eq!(alice.release(&first).await, Some(ReleaseOutcome::Released));
+
         let asked = world.shared.now();
         let second = acquire(&bob, 1, 10_000).await;
         assert!(world.shared.now() - asked < seconds(1), "it was free");
         assert!(bob.write(&second).await);
         assert!(token(&first) < token(&second));
+
         assert_eq!(bob.release(&second).await, Some(ReleaseOutcome::Released));
         assert_eq!(bob.release(&second).await, Some(ReleaseOutcome::NotHeld));
     });
@@ -96,10 +103,13 @@ fn two_clients_acquire_write_and_release_in_turn() {
 #[test]
 fn a_crashed_holders_lock_becomes_free_after_its_ttl() {
     run_scenario(|world| async move {
-        let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
+        let alice = client(&world, "alice");
+        let bob = client(&world, "bob");
         let lost = acquire(&alice, 0, 2_000).await;
+
         // Alice has crashed and never releases her lease.
         let found = acquire(&bob, 1, 2_000).await;
+
         let waited = world.shared.now() - valid_until(&world, &lost);
         assert!(waited < seconds(1), "free within the TTL and a retry, not {waited:?} later");
         assert!(bob.write(&found).await);
@@ -112,21 +122,26 @@ fn a_crashed_holders_lock_becomes_free_after_its_ttl() {
 #[test]
 fn renewals_on_a_minority_do_not_extend_a_lease() {
     run_scenario(|world| async move {
-        let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
+        let alice = client(&world, "alice");
+        let bob = client(&world, "bob");
         let mut held = acquire(&alice, 0, 2_000).await;
         let promised = valid_until(&world, &held);
+
         for site in 2..5 {
             let line = &mut world.shared.state().routes[0][site];
             line.requests_held_until = world.shared.time.now() + seconds(10);
         }
+
         let ttl = Ttl::from_millis(2_000, Ttl::LONGEST).unwrap();
         for _ in 0..3 {
             world.shared.sleep(Duration::from_millis(500)).await;
             alice.renew(&mut held, ttl).await;
         }
         assert_eq!(valid_until(&world, &held), promised, "two of five extend nothing");
+
         let taken = acquire(&bob, 1, 2_000).await;
-        let (value, now) = (held.granted.id.value.as_str(), world.shared.now());
+        let value = held.granted.id.value.as_str();
+        let now = world.shared.now();
         let is_hers = |stored: &str| stored == value;
         let key = format!("lock:{NAME}");
         let keeps = world.shared.state().sites[..5]
@@ -134,9 +149,11 @@ fn renewals_on_a_minority_do_not_extend_a_lease() {
             .filter(|site| site.keeps_until(&key, is_hers, now) > now)
             .count();
         assert_eq!(keeps, 2, "the minority keeps the old lease");
+
         assert!(!alice.may_use(&held), "by her own clock");
         assert!(bob.write(&taken).await);
         assert!(!alice.write(&held).await, "the register knows better");
+
         world.shared.time.until(now + seconds(10)).await;
         bob.release(&taken).await;
     });
@@ -145,16 +162,20 @@ fn renewals_on_a_minority_do_not_extend_a_lease() {
 #[test]
 fn a_stale_write_after_a_pause_is_rejected() {
     let histories = run_scenario(|world| async move {
-        let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
+        let alice = client(&world, "alice");
+        let bob = client(&world, "bob");
         let held = acquire(&alice, 0, 1_000).await;
         assert!(alice.may_use(&held));
+
         // Model a garbage collection pause between the validity check and the write.
         world.shared.sleep(seconds(5)).await;
         let next = acquire(&bob, 1, 10_000).await;
+
         assert!(bob.write(&next).await);
         assert!(!alice.write(&held).await);
         bob.release(&next).await;
     });
+
     assert!(histories.iter().all(|history| history.tally().refused_writes == 1));
 }
 
@@ -166,23 +187,27 @@ fn a_retry_through_another_proxy_survives_the_cancelled_attempt() {
         let alice = client(&world, "alice");
         for site in 0..5 {
             let line = &mut world.shared.state().routes[0][site];
-            (line.slow, line.slow_until) =
-                (Duration::from_millis(20), world.shared.time.now() + seconds(5));
+            line.slow = Duration::from_millis(20);
+            line.slow_until = world.shared.time.now() + seconds(5);
         }
+
         let mut want = alice.request(NAME, 10_000, Duration::ZERO);
         want.request = Some((b"a request id of 16+ bytes".to_vec(), 1));
         let hurried = alice.acquire(0, &want, Duration::from_millis(12), None).await;
         assert!(matches!(hurried, Outcome::NoAnswer));
+
         want.request = Some((b"a request id of 16+ bytes".to_vec(), 2));
         let Outcome::Held(held) = alice.acquire(1, &want, seconds(5), None).await else {
             panic!("the retry is refused")
         };
         world.shared.sleep(seconds(2)).await;
+
         assert!(alice.may_use(&held), "the oracle sees to it that a quorum keeps it");
         assert!(world.proxy(1).kept_until(&held.granted.id) >= valid_until(&world, &held));
         assert!(alice.write(&held).await);
         assert_eq!(alice.release(&held).await, Some(ReleaseOutcome::Released));
     });
+
     assert!(histories.iter().all(|history| history.losses.get("no answer") == Some(&1)));
 }
 
@@ -191,21 +216,26 @@ fn a_retry_through_another_proxy_survives_the_cancelled_attempt() {
 #[test]
 fn a_revoked_lease_blocks_the_lock_until_it_expires_or_is_released() {
     run_scenario(|world| async move {
-        let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
+        let alice = client(&world, "alice");
+        let bob = client(&world, "bob");
         for gives_back in [false, true] {
             let mut held = acquire(&alice, 0, 5_000).await;
             let promised = valid_until(&world, &held);
+
             assert!(revoke(&world, 1, NAME, RevokeMode::RunsOut).await);
             assert!(revoke(&world, 0, NAME, RevokeMode::RunsOut).await, "it is found again");
+
             let ttl = held.ttl;
             alice.renew(&mut held, ttl).await;
             assert_eq!(valid_until(&world, &held), promised, "nothing prolongs it");
             assert!(alice.may_use(&held), "until then it is hers");
+
             let asked = world.shared.now();
             if gives_back {
                 assert_eq!(alice.release(&held).await, Some(ReleaseOutcome::Released));
             }
             let next = acquire(&bob, 1, 5_000).await;
+
             assert_eq!(
                 gives_back,
                 world.shared.now() - asked < seconds(1),
@@ -222,14 +252,18 @@ fn a_revoked_lease_blocks_the_lock_until_it_expires_or_is_released() {
 #[test]
 fn a_minimum_hold_delays_the_next_grant() {
     run_scenario(|world| async move {
-        let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
+        let alice = client(&world, "alice");
+        let bob = client(&world, "bob");
         let held = acquire(&alice, 0, 9_000).await;
-        let (asked, keep_for) = (world.shared.now(), seconds(5));
+
+        let asked = world.shared.now();
+        let keep_for = seconds(5);
         assert_eq!(
             alice.release_with_minimum_hold(&held, keep_for).await,
             Some(ReleaseOutcome::Released)
         );
         assert_eq!(alice.release(&held).await, Some(ReleaseOutcome::NotHeld), "she has it no more");
+
         let next = acquire(&bob, 1, 5_000).await;
         let waited = world.shared.now() - asked;
         assert!(waited > keep_for && waited < keep_for + seconds(3), "{waited:?}");
@@ -256,13 +290,17 @@ fn an_immediate_revocation_allows_two_holders() {
     for seed in 1..=sample_of(SEEDS) {
         let judged = simulate(seed, SIZE, Assumptions::Hold, false, |world| async move {
             world.shared.sleep(seconds(1)).await;
-            let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
+            let alice = client(&world, "alice");
+            let bob = client(&world, "bob");
             let held = acquire(&alice, 0, 5_000).await;
+
             assert!(revoke(&world, 1, NAME, RevokeMode::Now).await);
             let next = acquire(&bob, 1, 5_000).await;
+
             assert!(alice.may_use(&held) && bob.may_use(&next));
             assert!(token(&held) < token(&next));
         });
+
         assert!(
             judged.violations.iter().any(|violation| violation.invariant == "exclusion"),
             "seed {seed}"
@@ -274,15 +312,18 @@ fn an_immediate_revocation_allows_two_holders() {
 #[test]
 fn a_delayed_response_shortens_the_lease() {
     run_scenario(|world| async move {
-        let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
+        let alice = client(&world, "alice");
+        let bob = client(&world, "bob");
         let want = alice.request(NAME, 10_000, Duration::ZERO);
         let Outcome::Held(held) = alice.acquire(0, &want, WAIT_TIMEOUT, Some(seconds(8))).await
         else {
             panic!("refused")
         };
+
         let left = valid_until(&world, &held) - world.shared.now();
         assert!(left > seconds(1) && left < seconds(2), "{left:?} of 10 s");
         assert!(alice.may_use(&held));
+
         let next = acquire(&bob, 1, 5_000).await;
         assert!(world.shared.now() >= valid_until(&world, &held));
         bob.release(&next).await;

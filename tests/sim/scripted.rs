@@ -62,6 +62,7 @@ impl ScriptedScenario {
             (self.script)(stage).await;
         });
         judged.history.lines().iter().filter(|_| verbose).for_each(|line| println!("{line}"));
+
         let has_long_timeout = self.size.node_timeout >= Duration::from_secs(1);
         let counts = |violation: &Violation| {
             ["exclusion", "tokens", "recovery", "words"].contains(&violation.invariant)
@@ -112,6 +113,7 @@ fn every_scripted_scenario_passes() {
     let Ok(name) = std::env::var("SIM_STORY") else {
         return assert_eq!(first_failure(sample_of(10)), None);
     };
+
     let scenario = all()
         .into_iter()
         .find(|scenario| scenario.name == name)
@@ -163,6 +165,7 @@ impl ScenarioDriver {
                 "connection reset by a server that died",
             );
         }
+
         self.wait(1).await;
         self.world.shared.state().sites[site].restart(|_| false);
     }
@@ -258,6 +261,7 @@ impl ScenarioDriver {
         let taken = self.try_acquire(who, 0, ttl_ms).await;
         self.wait(20).await;
         self.set_out_of_memory(2, false);
+
         self.require("a lock on two nodes", taken.is_some());
         taken
     }
@@ -279,7 +283,9 @@ impl ScenarioDriver {
     pub async fn acquire_and_release_within(&self, ms: u64, who: &str, proxy: usize) {
         let asked = self.world.shared.now();
         self.acquire_and_release(who, proxy).await;
-        let (granted, due) = (Some(self.world.shared.now()), asked + Duration::from_millis(ms));
+
+        let granted = Some(self.world.shared.now());
+        let due = asked + Duration::from_millis(ms);
         self.world.shared.state().history.recoveries.push(RecoveryCheck {
             name: who.to_owned(),
             asked,
@@ -290,7 +296,8 @@ impl ScenarioDriver {
 
     /// Suspends a proxy's host for `ms`, during which its monotonic clock stops.
     pub async fn suspend_proxy(&self, proxy: usize, ms: u64) {
-        let (proxy, span) = (self.world.proxy(proxy), Duration::from_millis(ms));
+        let proxy = self.world.proxy(proxy);
+        let span = Duration::from_millis(ms);
         *proxy.still.lock().expect("nobody panics with it") = Some((self.world.shared.now(), span));
         proxy.pause(span);
         self.wait(ms).await;

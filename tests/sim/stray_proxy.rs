@@ -54,6 +54,7 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
         established: false,
         ..SIZE
     };
+
     let mut plan = FaultPlan::generate(rng, nodes, STRAY + 1, Duration::from_secs(25), None);
     // The mistakes restart the servers and the stray proxy themselves.
     plan.0.retain(|(_, it)| {
@@ -61,6 +62,7 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
     });
     let is_quiet = rng.random_bool(0.5);
     plan.0.retain(|_| !is_quiet);
+
     keep_safety_violations(simulate(
         seed,
         size,
@@ -68,9 +70,11 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
         verbose,
         async move |world| {
             let servers = start_clusters(&world).await;
+
             let mut tasks = JoinSet::new();
             for (proxy, name) in [(0, "job"), (FOREIGN, "foreign job")] {
-                let (job, world) = (Job::start(&world, proxy, name).await, world.clone());
+                let job = Job::start(&world, proxy, name).await;
+                let world = world.clone();
                 tasks.spawn(async move {
                     job.run(&world).await;
                     if is_quiet || proxy == FOREIGN {
@@ -78,12 +82,14 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
                     }
                 });
             }
+
             for proxy in 0..=FOREIGN {
                 let prefix = if proxy == FOREIGN { "foreign task" } else { "task" };
                 tasks.spawn(run_short_jobs(world.clone(), proxy, prefix));
             }
             tasks.spawn(compete(world.clone()));
             tasks.spawn(watch_incarnations(world.clone(), servers.foreign.clone()));
+
             plan.0.iter_mut().for_each(|(at, _)| *at += world.shared.now());
             tokio::join!(biased; plan.inject(world.clone()), async {
                 for _ in 0..2 {
@@ -107,14 +113,17 @@ async fn start_clusters(world: &Arc<World>) -> WrongServers {
             .map(|it| if was_replaced(it) { world.add_server(it) } else { it })
             .collect(),
     };
+
     (0..=nodes).for_each(|hostname| world.repoint_hostname(FOREIGN, hostname));
     (0..=STRAY).for_each(|proxy| point_all(world, proxy, &servers.stale));
     require_all_votes(world, 0..=FOREIGN, HEAL_TIMEOUT).await;
+
     for node in (0..nodes).filter(|node| was_replaced(*node)) {
         (0..=STRAY).for_each(|proxy| world.point_hostname(proxy, node, node));
         require_all_votes(world, 0..=STRAY, HEAL_TIMEOUT).await;
     }
     world.shared.sleep(Duration::from_secs(2)).await;
+
     if world.shared.one_in(2) {
         let id = world.proxy(0).coordinator.weakest().read_membership(MembershipView::cluster_id);
         world.shared.state().configured_ids.extend(id.flatten().map(|id| (STRAY, id)));
@@ -155,8 +164,10 @@ async fn watch_incarnations(world: Arc<World>, foreign: Vec<usize>) {
 /// Returns a wrong list. Empty servers are never a minority of it, because that is a replacement.
 fn wrong_list(world: &World, servers: &WrongServers) -> Vec<usize> {
     let nodes = world.size.nodes;
-    let (mut list, mut order) = (Vec::from_iter(0..nodes), Vec::from_iter(0..nodes));
+    let mut list = Vec::from_iter(0..nodes);
+    let mut order = Vec::from_iter(0..nodes);
     world.shared.with_rng(|rng| order.shuffle(rng));
+
     let majority = nodes / 2 + 1 + pick(world, nodes - nodes / 2);
     let (count, sources) = match pick(world, 7) {
         0 => return order,
@@ -165,21 +176,26 @@ fn wrong_list(world: &World, servers: &WrongServers) -> Vec<usize> {
         4 => (majority, vec![&servers.foreign, &servers.empty]),
         _ => (majority, vec![&servers.empty]),
     };
+
     order[..count].iter().for_each(|node| list[*node] = sources[pick(world, sources.len())][*node]);
     list
 }
 
 /// Gives the stray proxy a wrong list for a while, and then corrects it.
 async fn make_mistake(world: &Arc<World>, servers: &WrongServers, is_quiet: bool) {
-    let (shared, nodes, list) = (&world.shared, world.size.nodes, wrong_list(world, servers));
+    let shared = &world.shared;
+    let nodes = world.size.nodes;
+    let list = wrong_list(world, servers);
     let count = |sites: &[usize]| list.iter().filter(|site| sites.contains(site)).count();
     let correct = Vec::from_iter(0..nodes);
+
     // Only a reload can tell empty servers from a total data loss if no server in use is listed.
     let is_reload = (count(&correct) == 0 && count(&servers.empty) > 0) || shared.one_in(3);
     // Without a configured ID, a start takes the ID of a majority.
     let may_restart = shared.state().configured_ids.contains_key(&STRAY)
         || count(&servers.foreign) == 0
         || 2 * count(&correct) > nodes;
+
     let maybe_restart = async || {
         if may_restart && !is_reload && shared.one_in(2) {
             world.replace_proxy(STRAY, shared.span(0, 100)).await;
@@ -192,17 +208,20 @@ async fn make_mistake(world: &Arc<World>, servers: &WrongServers, is_quiet: bool
                 .await;
         }
     };
+
     shared.note(format_args!("the stray proxy gets {list:?}; by a reload: {is_reload}"));
     let mut reloads = JoinSet::new();
     match is_reload {
         true => _ = reloads.spawn(reload_until_accepted(world.clone(), list.clone())),
         false => point_all(world, STRAY, &list),
     }
+
     if shared.one_in(2) {
         cut_off(shared.span(2_500, 4_500)).await;
     }
     maybe_restart().await;
     shared.sleep(shared.span(11_000, 13_000)).await;
+
     match pick(world, 3) {
         // Other faults could have hidden the servers in use until now.
         0 if is_quiet => {
@@ -211,7 +230,8 @@ async fn make_mistake(world: &Arc<World>, servers: &WrongServers, is_quiet: bool
             shared.sleep(LONG_OUTAGE).await;
         }
         1 if nodes > 1 && is_quiet => {
-            let (site, down) = (list[pick(world, nodes)], shared.span(1, 500));
+            let site = list[pick(world, nodes)];
+            let down = shared.span(1, 500);
             // The stray proxy reaches an emptied foreign server before its own cluster does.
             let span = Duration::from_secs(3);
             Fault::Blackhole { proxy: FOREIGN, site, requests: true, replies: true, span }
@@ -222,6 +242,7 @@ async fn make_mistake(world: &Arc<World>, servers: &WrongServers, is_quiet: bool
         }
         _ => {}
     }
+
     reloads.shutdown().await;
     point_all(world, STRAY, &correct);
 }
@@ -234,6 +255,7 @@ async fn reload_until_accepted(world: Arc<World>, list: Vec<usize>) {
         if reload.await.unwrap() {
             return;
         }
+
         is_retry = true;
         world.shared.sleep(Duration::from_secs(5)).await;
     }
