@@ -75,6 +75,7 @@ pub fn for_mutant(mutant: &str, hint: Option<&Hint>) -> Vec<Trial> {
     } else {
         crate::sweep::mutants::trials(mutant).unwrap_or_else(|| general_trials(hint))
     };
+
     if let Some(hint) = hint {
         // A seed also selects the cluster and its faults, which a change of the protocol keeps.
         let is_rare = hint.seed > SCENARIO_SEEDS;
@@ -84,6 +85,7 @@ pub fn for_mutant(mutant: &str, hint: Option<&Hint>) -> Vec<Trial> {
             _ => 2,
         });
     }
+
     trials
 }
 

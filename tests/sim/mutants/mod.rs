@@ -18,6 +18,7 @@ use trial::{PANIC, first_catch};
 /// Returns the run that catches `mutant` and its violation, or the reason why none counts.
 fn catch(mutant: &str, hint: Option<&Hint>) -> Result<(Hint, Violation), String> {
     let trials = candidates::for_mutant(mutant, hint);
+
     choose(Some(mutant));
     // Panics if the mutant no longer matches its Lua script. Inside a simulated proxy, that panic
     // would look like an outage and count as a catch.
@@ -26,12 +27,16 @@ fn catch(mutant: &str, hint: Option<&Hint>) -> Result<(Hint, Violation), String>
     let (first, rest) = trials.split_at_checked(1).ok_or("its filter matches no case")?;
     let caught = first_catch(first).or_else(|| first_catch(rest));
     choose(None);
+
     let (trial, violation) = caught.ok_or_else(|| format!("{} runs pass", trials.len()))?;
-    let (seed, name) = (trial.seed, trial.name.clone());
+    let seed = trial.seed;
+    let name = trial.name.clone();
+
     // A panic is a defect of the test.
     if violation.invariant == PANIC {
         return Err(format!("seed {seed} of {name:?} panics"));
     }
+
     let unmutated = std::thread::scope(|scope| scope.spawn(|| trial.violations()).join().unwrap());
     match unmutated.first() {
         Some(other) => Err(format!("seed {seed} of {name:?} also fails without it: {other}")),
@@ -47,14 +52,18 @@ fn every_mutant_is_caught() {
     let is_chosen = |name: &&str| only.as_ref().is_none_or(|only| only == name);
     let chosen: Vec<&str> = ALL.iter().map(|(name, _)| *name).filter(is_chosen).collect();
     assert!(!chosen.is_empty(), "MUTANT={}: there is no such mutant", only.unwrap_or_default());
+
     let should_write = std::env::var_os("WRITE").is_some();
     let mut hints = hints::read();
     hints.retain(|mutant, _| ALL.iter().any(|(name, _)| name == mutant));
-    let (mut caught, mut outdated) = (0, 0);
+
+    let mut caught = 0;
+    let mut outdated = 0;
     for &mutant in &chosen {
         let start = Instant::now();
         let result = catch(mutant, hints.get(mutant));
         let seconds = start.elapsed().as_secs_f64();
+
         match result {
             Ok((hint, violation)) => {
                 let Hint { seed, name } = &hint;
@@ -65,11 +74,13 @@ fn every_mutant_is_caught() {
             }
             Err(reason) => println!("SURVIVED {mutant} after {seconds:.1} s: {reason}"),
         }
+
         // An interrupted search keeps its results.
         if should_write {
             hints::write(&hints);
         }
     }
+
     if outdated > 0 && !should_write {
         println!("hints: {outdated} missing or outdated; `make mutants-renew` updates them");
     }

@@ -57,6 +57,7 @@ pub fn first_catch(trials: &[Trial]) -> Option<(&Trial, Violation)> {
             return Some((index, violation));
         }
     };
+
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let (index, violation) = std::thread::scope(|scope| {
         let threads = Vec::from_iter((0..cores).map(|_| scope.spawn(search)));
