@@ -127,7 +127,8 @@ impl Cluster {
 
     /// Starts a proxy with all initial nodes and a key prefix of its own.
     pub fn start_proxy_with_other_prefix(&self) -> Endpoint {
-        let (size, sites) = (self.world.size, Vec::from_iter(0..self.world.size.nodes));
+        let size = self.world.size;
+        let sites = Vec::from_iter(0..self.world.size.nodes);
         let mut config = size.cluster(0, false);
         config.group.key_prefix = "other:".into();
         Endpoint {
@@ -154,6 +155,7 @@ impl Cluster {
     pub fn inject(&self, site: usize, fault: Fault, stale: Snapshot) {
         let shared = &self.world.shared;
         shared.note(format_args!("sweep: {fault:?} on server {site}"));
+
         let mut wires = Vec::new();
         {
             let site = &mut shared.state().sites[site];
@@ -172,6 +174,7 @@ impl Cluster {
                 Fault::Failback => site.server.fail_back(stale, "promoted"),
             }
         }
+
         for wire in wires {
             wire.cut(shared, &self.world.proxy(wire.proxy).gate, "the server restarted");
         }

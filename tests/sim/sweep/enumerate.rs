@@ -73,13 +73,16 @@ pub fn all_cases() -> Vec<Case> {
             }
         }
     }
+
     cases
 }
 
 /// Returns each combination of `[holders, ahead, reached]` and an event, up to symmetry.
 fn layouts(nodes: usize) -> Vec<([NodeSet; 3], Event)> {
     let subsets = || (0..1 << nodes).map(NodeSet);
-    let (events, mut layouts) = (events(nodes), Vec::new());
+    let events = events(nodes);
+    let mut layouts = Vec::new();
+
     for holders in (nodes / 2 + 1..=nodes).map(|count| NodeSet::from_iter(0..count)) {
         for sets in
             subsets().flat_map(|ahead| subsets().map(move |reached| [holders, ahead, reached]))
@@ -96,6 +99,7 @@ fn layouts(nodes: usize) -> Vec<([NodeSet; 3], Event)> {
             layouts.extend(events.iter().filter(is_canonical).map(|event| (sets, *event)));
         }
     }
+
     layouts
 }
 
@@ -113,6 +117,7 @@ fn targets(event: Event) -> [Option<usize>; 2] {
 fn events(nodes: usize) -> Vec<Event> {
     let mut events = Vec::from(FAULTS.map(Event::Counter));
     events.extend((0..nodes).flat_map(|node| FAULTS.map(|fault| Event::Node(node, fault))));
+
     let changes = || (0..nodes).map(ListChange::Remove).chain([ListChange::Add]);
     for change in changes() {
         for restart in (0..nodes).map(Some).chain([None]) {
@@ -124,6 +129,7 @@ fn events(nodes: usize) -> Vec<Event> {
         }
         events.extend(changes().map(|second| Event::ListTwice(change, second)));
     }
+
     for end in [MigrationEnd::Running, MigrationEnd::Commit, MigrationEnd::Abort] {
         events.push(Event::Migration { start: Start::AfterOperation, copies: 0, end });
         for copies in [0, nodes / 2, nodes / 2 + 1, nodes] {
@@ -136,6 +142,7 @@ fn events(nodes: usize) -> Vec<Event> {
             );
         }
     }
+
     events
         .retain(|event| !matches!(targets(*event), [Some(first), Some(second)] if first == second));
     events
@@ -145,6 +152,7 @@ fn events(nodes: usize) -> Vec<Event> {
 fn is_possible(case: &Case) -> bool {
     let Case { nodes, counter, kind, holders, ahead, operation, reached, event } = *case;
     let has_write = !operation.is_paused_acquire() && operation != CaseOperation::None;
+
     let fits_kind = match operation {
         // A renewal changes no key of a hold, and a hold is extended only after its acquire.
         CaseOperation::Renew
@@ -170,6 +178,7 @@ fn is_possible(case: &Case) -> bool {
         CaseOperation::RivalLeftover => kind != Kind::TwoReaders,
         _ => true,
     };
+
     let fits_nodes = match operation {
         CaseOperation::None => reached == NodeSet::EMPTY,
         CaseOperation::RivalLeftover => {
@@ -190,6 +199,7 @@ fn is_possible(case: &Case) -> bool {
         }
         _ => holders.without(reached) != holders,
     };
+
     let fits_event = match event {
         // A hold is lost with the last listed node that stores it (see `docs/lock-types.md`).
         Event::List { change: ListChange::Remove(removed), restart: Some(emptied), .. }
@@ -226,6 +236,7 @@ fn is_possible(case: &Case) -> bool {
             _ => has_write,
         },
     };
+
     fits_kind
         && fits_nodes
         && fits_event
@@ -262,10 +273,12 @@ fn symmetry_reduction_keeps_one_layout_of_each_class() {
             roles.sort_unstable();
             roles
         };
+
         let all = (0..1_u16 << (3 * nodes))
             .map(|bits| [0, 1, 2].map(|set| NodeSet((bits >> (set * nodes)) % (1 << nodes))));
         let expected: std::collections::BTreeSet<_> =
             all.filter(|sets| sets[0].count() > nodes / 2).map(|sets| class(sets, 0)).collect();
+
         let restart = |(sets, event)| {
             if let Event::Node(node, Fault::RestartEmpty) = event {
                 Some(class(sets, node))
@@ -275,6 +288,7 @@ fn symmetry_reduction_keeps_one_layout_of_each_class() {
         };
         let mut kept: Vec<_> = layouts(nodes).into_iter().filter_map(restart).collect();
         kept.sort_unstable();
+
         assert_eq!(kept, Vec::from_iter(expected));
     }
 }

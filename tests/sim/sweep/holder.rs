@@ -25,9 +25,11 @@ pub struct Holder {
 impl Holder {
     /// Acquires a lease. Returns `None` if the request fails.
     pub async fn acquire(proxy: Arc<Proxy>, want: LockRequest) -> Option<Self> {
-        let (shared, sent) = (proxy.shared.clone(), proxy.shared.now());
+        let shared = proxy.shared.clone();
+        let sent = proxy.shared.now();
         let mut until = sent;
         let cancel = CancelSignal::default();
+
         let outcome = proxy.acquire(&want, &cancel, |served_for, validity| {
             until += served_for + validity.as_duration();
             until
@@ -36,10 +38,12 @@ impl Holder {
             .await?
             .inspect_err(|why| shared.note(format_args!("sweep: {}: {why}", want.client)))
             .ok()?;
+
         // The sweep causes no quarantine, so a hold excludes rivals like a lease.
         let until = until.max(sent + want.hold_for.unwrap_or_default());
         shared.state().history.leases[granted.lease].held =
             Some(HeldInterval { from: shared.now(), until });
+
         Some(Self {
             shared,
             lease: granted.lease,

@@ -46,7 +46,8 @@ pub struct Case {
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { nodes, counter, change, writes, restart } = self;
-        let (counter, restart) = (counter.as_str(), NodeSet::from_iter(*restart));
+        let counter = counter.as_str();
+        let restart = NodeSet::from_iter(*restart);
         write!(
             f,
             "nodes={nodes} counter={counter} event=Crash change={change:?} writes={writes} restart={restart}"
@@ -77,6 +78,7 @@ pub fn matching_cases(filter: &str) -> Vec<Case> {
             }
         }
     }
+
     cases.retain(|case| super::has_words(&case.to_string(), filter));
     cases
 }
@@ -91,10 +93,13 @@ pub fn execute(case: Case, verbose: bool) -> Report {
         max_ttl: ttl(MAX_TTL_MS),
         ..SIZE
     };
-    let (mut report, mut outcome) = (Report::default(), Ok(()));
+
+    let mut report = Report::default();
+    let mut outcome = Ok(());
     let judged = simulate(seed_of(&case), size, Assumptions::Guarded, verbose, async |world| {
         outcome = run(case, &Cluster { world }, &mut report).await;
     });
+
     judged.history.lines().iter().for_each(|line| println!("{line}"));
     report.violations = judged.violations;
     report.violations.extend(

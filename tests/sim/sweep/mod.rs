@@ -70,7 +70,9 @@ fn run_cases<C: Copy + Send + Sync + RefUnwindSafe>(
     execute: fn(C, bool) -> Report,
     should_stop: impl Fn(&Report) -> bool + Sync,
 ) -> Vec<(C, Report)> {
-    let (next, reports) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    let next = AtomicUsize::new(0);
+    let reports = Mutex::new(BTreeMap::new());
+
     let work =
         || loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
@@ -88,6 +90,7 @@ fn run_cases<C: Copy + Send + Sync + RefUnwindSafe>(
             }
             reports.lock().unwrap().insert(index, (case, report));
         };
+
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(work);
@@ -107,11 +110,13 @@ fn run_selected<C: Copy + Display + Send + Sync + RefUnwindSafe>(
     let filter = std::env::var("SWEEP").unwrap_or_default();
     let mut cases = matching_cases(if filter == "all" { "" } else { &filter });
     cases.retain(|case| !filter.is_empty() || is_sampled(case, slice_divisor));
+
     let reports = run_cases(&cases, execute, |_| false);
     let count = reports.iter().filter(|(_, report)| report.responses.contains(&response)).count();
     let failed = Vec::from_iter(
         reports.iter().filter_map(|(case, report)| Some((case, report.violations.first()?))),
     );
+
     failed.iter().for_each(|(case, violation)| {
         println!("FAILED make prove-sweep SWEEP='{case}'\n    {violation}")
     });
@@ -122,19 +127,22 @@ fn run_selected<C: Copy + Display + Send + Sync + RefUnwindSafe>(
         response.1,
         failed.len()
     );
+
     assert!(failed.is_empty(), "each FAILED line has the command that reruns its case");
     (count, cases.len())
 }
 
 #[test]
 fn guarantees_hold_in_every_case() {
-    let (filter, mut cases) = (std::env::var("SWEEP").unwrap_or_default(), all_cases());
+    let filter = std::env::var("SWEEP").unwrap_or_default();
+    let mut cases = all_cases();
     let total = cases.len();
     match filter.as_str() {
         "" => cases.retain(is_in_slice),
         "all" => {}
         filter => cases.retain(|case| case.matches(filter)),
     }
+
     let others = interrupted_changes::matching_cases(&filter).len()
         + simultaneous_callers::matching_cases(&filter).len();
     let has_cases = cases.len() + others > 0;
@@ -142,8 +150,10 @@ fn guarantees_hold_in_every_case() {
         has_cases,
         "SWEEP={filter} matches no case; use `all` or words such as `nodes=3 operation=Adopt`"
     );
+
     println!("sweep: running {} of {total} cases", cases.len());
-    let (mut responses, mut failed) = (BTreeMap::<_, usize>::new(), 0);
+    let mut responses = BTreeMap::<_, usize>::new();
+    let mut failed = 0;
     for (case, report) in run_cases(&cases, execute, |_| false) {
         report.responses.iter().for_each(|response| *responses.entry(*response).or_default() += 1);
         if let Some(violation) = report.violations.first() {
@@ -151,11 +161,13 @@ fn guarantees_hold_in_every_case() {
             println!("FAILED make prove-sweep SWEEP='{case}'\n    {violation}");
         }
     }
+
     responses.iter().for_each(|((request, outcome), count)| {
         println!("sweep: {request} {outcome} in {count} cases")
     });
     println!("sweep: {} cases, {failed} failed", cases.len());
     assert_eq!(failed, 0, "each FAILED line has the command that reruns its case");
+
     if matches!(filter.as_str(), "" | "all") {
         for (response, percent) in REQUIRED_RESPONSES {
             let count = responses.get(&response).copied().unwrap_or_default();

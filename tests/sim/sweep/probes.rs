@@ -63,20 +63,26 @@ impl Probes<'_> {
         endpoint.edit_lines(|site, line| {
             line.drops = Some(if reached.contains(site) { is_repair } else { is_lock_traffic })
         });
-        let (number, skipped) = (endpoint.proxy.number, endpoint.nodes.without(reached));
+
+        let number = endpoint.proxy.number;
+        let skipped = endpoint.nodes.without(reached);
         endpoint
             .proxy
             .shared
             .note(format_args!("sweep: probing proxy {number}, unreachable nodes: {skipped}"));
-        let (want, mut rivals) = (self.case.rival_request(ttl(PROBE_TTL_MS)), Vec::new());
+
+        let want = self.case.rival_request(ttl(PROBE_TTL_MS));
+        let mut rivals = Vec::new();
         for _ in 0..want.slots {
             rivals.extend(Holder::acquire(endpoint.proxy.clone(), want.clone()).await);
             self.cluster.settle().await;
         }
+
         for rival in &mut rivals {
             rival.release(&endpoint.proxy, Duration::ZERO).await;
             self.cluster.settle().await;
         }
+
         if self.holder.as_ref().is_some_and(Holder::is_valid) {
             self.report.responses.insert(("Acquire", "during the lease"));
         }
@@ -86,9 +92,11 @@ impl Probes<'_> {
     /// Checks that no request denies a valid lease. `UNAVAILABLE` is always allowed.
     async fn query_lease(&mut self, endpoint: &Endpoint) {
         let Some(holder) = self.holder.as_ref().filter(|holder| holder.is_valid()) else { return };
-        let (proxy, id) = (&endpoint.proxy, &holder.id);
+        let proxy = &endpoint.proxy;
+        let id = &holder.id;
         let prefix = NamePrefix::new(self.case.kind.prefix()).unwrap();
         let page = LockPageQuery { prefix, after: None, size: 10, seen_by: None, owner: None };
+
         let get = proxy.coordinator.get(&id.name).await.ok().map(|holding| holding.held.is_some());
         let list = proxy
             .coordinator
@@ -99,6 +107,7 @@ impl Probes<'_> {
         let check = holder.rely_on(proxy.check(id)).await;
         let renew = holder.rely_on(proxy.renew(id, ttl(PROBE_TTL_MS))).await;
         self.cluster.settle().await;
+
         let is_visible = holder.is_valid();
         // Two nodes cannot resync each other. Only the hold outlasts their quarantine, not its lease.
         let is_quarantined = self.case.nodes == 3
@@ -111,6 +120,7 @@ impl Probes<'_> {
             && !holder.sent_release
             && self.case.operation != CaseOperation::Revoke
             && !self.is_adopted(holder, endpoint);
+
         for (request, held, must_hold) in [
             ("Get", get, is_visible),
             ("List", list, is_visible),
@@ -122,7 +132,8 @@ impl Probes<'_> {
                 held.map_or("unavailable", |held| if held { "held" } else { "not held" }),
             ));
             if must_hold && held == Some(false) {
-                let (now, until) = (self.cluster.now(), holder.valid_until());
+                let now = self.cluster.now();
+                let until = holder.valid_until();
                 let what =
                     format!("{request} at {now:?} denies a lease that is valid until {until:?}");
                 self.report.violations.push(Violation { invariant: "denial", what });
@@ -151,7 +162,8 @@ impl Probes<'_> {
     /// Checks that a lease stays ended once its release or revocation was acknowledged.
     async fn check_finality(&mut self, endpoint: &Endpoint) {
         let Some(holder) = self.holder.as_ref().filter(|holder| holder.has_ended) else { return };
-        let (proxy, id) = (&endpoint.proxy, &holder.id);
+        let proxy = &endpoint.proxy;
+        let id = &holder.id;
         for (request, response) in
             [("Check", proxy.check(id).await), ("Renew", proxy.renew(id, ttl(PROBE_TTL_MS)).await)]
         {

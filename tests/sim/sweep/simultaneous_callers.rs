@@ -86,6 +86,7 @@ pub fn matching_cases(filter: &str) -> Vec<Case> {
             }
         }
     }
+
     cases.retain(|case| super::has_words(&case.to_string(), filter));
     cases
 }
@@ -95,6 +96,7 @@ impl Callers {
     fn request(self, index: usize, count: usize) -> LockRequest {
         let on = |name: &str| exclusive(name, &format!("caller {index}"), ttl(TTL_MS));
         let name = |text: &str| LockName::new(text).unwrap();
+
         match self {
             Self::Exclusive => on("a"),
             Self::Hold => LockRequest { hold_for: Some(Duration::from_secs(3_600)), ..on("a") },
@@ -126,10 +128,12 @@ pub fn execute(case: Case, verbose: bool) -> Report {
         max_ttl: ttl(TTL_MS),
         ..SIZE
     };
+
     let mut outcomes = Ok(Vec::new());
     let judged = simulate(seed_of(&case), size, Assumptions::Guarded, verbose, async |world| {
         outcomes = run(case, &Cluster { world }).await;
     });
+
     judged.history.lines().iter().for_each(|line| println!("{line}"));
     let mut report = Report { violations: judged.violations, ..Report::default() };
     match outcomes {
@@ -152,7 +156,8 @@ pub fn execute(case: Case, verbose: bool) -> Report {
 
 /// Returns the outcome of each caller.
 async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous> {
-    let (delay, regions) = (Duration::from_millis(case.delay_ms), case.nodes - case.down);
+    let delay = Duration::from_millis(case.delay_ms);
+    let regions = case.nodes - case.down;
     let endpoints =
         Vec::from_iter((0..regions).map(|_| cluster.start_proxy((0..case.nodes).collect())));
     for (region, endpoint) in endpoints.iter().enumerate() {
@@ -163,9 +168,11 @@ async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous
         };
         endpoint.edit_lines(|site, line| *line = NetworkRoute::fixed(one_way(site)));
     }
+
     for endpoint in &endpoints {
         cluster.wait_for_votes(endpoint).await?;
     }
+
     // The designated counter reserves its first token block now.
     Holder::acquire(
         endpoints[0].proxy.clone(),
@@ -176,14 +183,17 @@ async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous
     )
     .await
     .ok_or("the unrelated lock is not granted")?;
+
     (regions..case.nodes).for_each(|site| cluster.world.stop_server(site));
     cluster.sleep_ms(1_500).await;
+
     let count = if case.callers == Callers::Semaphore { 2 * regions } else { regions };
     let call = async |index: usize| {
         let shared = &cluster.world.shared;
         shared.sleep(delay * case.stagger * index as u32 / 100).await;
-        let (sent, request, cancel) =
-            (shared.now(), case.callers.request(index, count), CancelSignal::default());
+        let sent = shared.now();
+        let request = case.callers.request(index, count);
+        let cancel = CancelSignal::default();
         let proxy = &endpoints[index % regions].proxy;
         let outcome = proxy
             .acquire(&request, &cancel, |served_for, validity| {
@@ -192,6 +202,7 @@ async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous
             .await;
         outcome.map_or("cancelled", |outcome| outcome.map_or_else(|why| why, |_| "granted"))
     };
+
     Ok(join_all((0..count).map(call)).await)
 }
 

@@ -32,8 +32,8 @@ impl Run<'_> {
 
     /// Moves the prefix back to the default group, as soon as the proxy allows that.
     pub(super) async fn migrate_back(&mut self) -> Result<(), Vacuous> {
-        let (groups, name) =
-            (self.current.proxy.coordinator.clone(), self.case.kind.holder_request(self.ttl).name);
+        let groups = self.current.proxy.coordinator.clone();
+        let name = self.case.kind.holder_request(self.ttl).name;
         self.cluster
             .world
             .shared
@@ -59,12 +59,14 @@ impl Run<'_> {
             }
             _ => NodeSet::EMPTY,
         };
+
         // A node that has executed a failed release refuses a copy (see `docs/lock-types.md`).
         let released = if self.case.operation == CaseOperation::Release {
             self.case.reached
         } else {
             NodeSet::EMPTY
         };
+
         let mut difference = None;
         for _ in 0..CONVERGENCE_STEPS {
             difference = self.find_difference(
@@ -76,6 +78,7 @@ impl Run<'_> {
             }
             self.cluster.sleep_ms(STEP_MS).await;
         }
+
         self.probes
             .report
             .violations

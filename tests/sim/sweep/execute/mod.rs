@@ -59,11 +59,14 @@ pub fn execute(case: Case, verbose: bool) -> Report {
         moves,
         ..SIZE
     };
-    let (mut report, mut outcome) = (Report::default(), Ok(()));
+
+    let mut report = Report::default();
+    let mut outcome = Ok(());
     let judged =
         simulate(super::seed_of(&case), size, Assumptions::Guarded, verbose, async |world| {
             outcome = Run::new(case, &Cluster { world }, &mut report).run().await;
         });
+
     judged.history.lines().iter().for_each(|line| println!("{line}"));
     report.violations.splice(..0, judged.violations);
     report.violations.extend(
@@ -98,8 +101,8 @@ struct Run<'a> {
 impl<'a> Run<'a> {
     fn new(case: Case, cluster: &'a Cluster, report: &'a mut Report) -> Self {
         let [origin, current] = [(); 2].map(|()| cluster.start_proxy((0..case.nodes).collect()));
-        let (probes, ttl) =
-            (Probes { case, cluster, report, holder: None }, cluster.world.size.max_ttl);
+        let probes = Probes { case, cluster, report, holder: None };
+        let ttl = cluster.world.size.max_ttl;
         Self {
             case,
             cluster,
@@ -181,6 +184,7 @@ impl<'a> Run<'a> {
                 self.stale_data = Some(self.cluster.snapshot(site));
             }
         }
+
         match self.case.event {
             Event::List { change, start, .. } if start == point => self.change_list(change).await?,
             Event::Migration { start, .. } if start == point => {
@@ -260,6 +264,7 @@ impl<'a> Run<'a> {
         let acquire = || Holder::acquire(self.origin.proxy.clone(), kind.holder_request(self.ttl));
         self.origin
             .restrict(holders.iter().chain(self.cluster.spare_sites()).collect(), is_lock_traffic);
+
         match operation {
             CaseOperation::PausedVote => self.origin.stall(reached, is_lock_traffic),
             CaseOperation::PausedRaise => self.origin.stall(reached, |op| {
@@ -276,6 +281,7 @@ impl<'a> Run<'a> {
                 return require(stored == holders, "the lease is on the wrong nodes");
             }
         }
+
         let paused = self.paused_acquire.insert(tokio::spawn(acquire()));
         self.cluster.sleep_ms(10).await;
         // The stalled replies can delay the response until the wait for a late reply ends.
@@ -290,6 +296,7 @@ impl<'a> Run<'a> {
         let Case { nodes, operation, reached, event, .. } = self.case;
         let Some(holder) = &mut self.probes.holder else { return Ok(()) };
         self.cluster.sleep_ms(STEP_MS).await;
+
         let copies = if let Event::Migration { copies, .. } = event { copies } else { 0 };
         let targets = reached.iter().chain(self.cluster.spare_sites().take(copies)).collect();
         // Reads reach every node, because a revocation first has to find the lease.
@@ -297,9 +304,12 @@ impl<'a> Run<'a> {
             is_lock_traffic(op)
                 && !matches!(op, Operation::Inspect { .. } | Operation::ReadLocks { .. })
         });
+
         let before: Vec<_> = (0..nodes).map(|site| self.cluster.locks(site)).collect();
-        let (proxy, groups) = (&self.origin.proxy, &self.origin.proxy.coordinator);
+        let proxy = &self.origin.proxy;
+        let groups = &self.origin.proxy.coordinator;
         proxy.shared.note(format_args!("sweep: {operation:?}"));
+
         match operation {
             CaseOperation::None | CaseOperation::PausedVote | CaseOperation::PausedRaise => {}
             CaseOperation::Renew => _ = holder.rely_on(proxy.renew(&holder.id, self.ttl)).await,
@@ -340,12 +350,14 @@ impl<'a> Run<'a> {
                 Holder::acquire(proxy.clone(), self.case.rival_request(self.ttl)).await;
             }
         }
+
         // A confirmed end of the lease must be final even if the proxy dies with the response.
         if !holder.has_ended {
             self.cluster.settle().await;
         }
         proxy.kill();
         self.cluster.settle().await;
+
         let changed: NodeSet =
             (0..nodes).filter(|site| self.cluster.locks(*site) != before[*site]).collect();
         require(changed.is_subset(reached), "the operation changes a node that it must not reach")?;
@@ -364,6 +376,7 @@ impl<'a> Run<'a> {
                 _ => self.lose_data(site, fault).await,
             };
         }
+
         match self.case.event {
             Event::ListTwice(first, second) => {
                 for change in [first, second] {
@@ -383,18 +396,21 @@ impl<'a> Run<'a> {
     async fn lose_data(&mut self, site: usize, fault: Fault) -> Result<(), Vacuous> {
         // The proxy that resyncs must have another node list than the one that granted the lease.
         self.previous.iter().for_each(|previous| previous.stall(NodeSet::EMPTY, |_| true));
+
         let incarnation = self.cluster.incarnation(site);
         self.cluster.inject(site, fault, self.stale_data.take().unwrap());
         for delay_ms in [0, RECONNECT_MS] {
             self.cluster.sleep_ms(delay_ms).await;
             self.probes.run(&self.current).await;
         }
+
         if site != self.cluster.counter_site() {
             // The resync may have ended during the probes.
             let is_detected =
                 || !self.current.all_nodes_vote() || self.cluster.incarnation(site) > incarnation;
             self.cluster.wait_for("the data loss is not detected", is_detected).await?;
         }
+
         self.cluster.wait_for_votes(&self.current).await?;
         if let Some(previous) = &self.previous {
             previous.resume();
@@ -467,14 +483,17 @@ impl<'a> Run<'a> {
         {
             self.finish_migration().await?;
         }
+
         let is_free = || self.current.nodes.iter().all(|site| self.cluster.locks(site).is_empty());
         self.cluster.wait_for("the lock never expires", is_free).await?;
+
         if let Some(data) = self.superseded_counter.take() {
             // Models a proxy that still reaches a replaced counter. Only the nodes can reveal that.
             self.cluster.world.shared.state().sites[self.cluster.counter_site()]
                 .server
                 .restore(data);
         }
+
         // A stale counter may fail a request before the proxy has reconnected to it.
         for _ in 0..3 {
             if self.probes.try_rival(&self.current, self.probes.weakest_quorum(&self.current)).await

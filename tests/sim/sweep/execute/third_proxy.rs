@@ -27,16 +27,20 @@ impl Run<'_> {
 
     /// Lets a rival's `SET` reach the node before its resync, and the rest of the pipeline after it.
     pub(super) async fn restart_during_pipeline(&mut self, site: usize) -> Result<(), Vacuous> {
-        let (third, current) = (self.start_third_proxy().await?, self.current.clone());
+        let third = self.start_third_proxy().await?;
+        let current = self.current.clone();
+
         // The other proxy must run the recovery.
         self.cluster.world.shared.state().routes[third.proxy.number][site].requests_held_until =
             self.cluster.now() + Duration::from_millis(RECONNECT_MS / 2);
         self.restart_and_wait_for_detection(site, &current).await?;
+
         third.edit_lines(|other, line| line.interrupts_pipelines = other == site);
         let rival =
             tokio::spawn(Holder::acquire(third.proxy.clone(), self.case.rival_request(self.ttl)));
         self.cluster.settle().await;
         third.proxy.extend_deadlines(self.cluster.world.size.node_timeout);
+
         self.cluster.wait_for_votes(&current).await?;
         third.edit_lines(|_, line| line.interrupts_pipelines = false);
         if let Some(mut rival) = rival.await.unwrap() {
@@ -44,6 +48,7 @@ impl Run<'_> {
             self.cluster.settle().await;
             rival.release(&third.proxy, Duration::ZERO).await;
         }
+
         self.cluster.settle().await;
         third.proxy.kill();
         Ok(())
@@ -64,14 +69,17 @@ impl Run<'_> {
     /// Renews the lease through the old primary and half of the other nodes, while a rival tries the
     /// promoted replica and the remaining nodes for longer than a quarantine.
     pub(super) async fn fail_over_during_partition(&mut self, site: usize) -> Result<(), Vacuous> {
-        let (third, world) = (self.start_third_proxy().await?, &self.cluster.world);
+        let third = self.start_third_proxy().await?;
+        let world = &self.cluster.world;
         let others = self.current.nodes.iter().filter(|node| *node != site);
         let old_side: NodeSet = others.take(self.case.nodes / 2).chain([site]).collect();
         let end = self.cluster.now() + FAILOVER_MARGIN + self.ttl.as_duration() * 3 / 2;
+
         third.restrict(old_side.iter().chain([self.cluster.counter_site()]).collect(), |_| true);
         self.current.restrict(NodeSet::ALL.without(old_side), |_| true);
         world.promote_replica(site, self.stale_data.take().unwrap());
         world.repoint_hostname(self.current.proxy.number, site);
+
         let holder = self.probes.holder.as_ref().unwrap();
         let renewals = async {
             loop {
@@ -86,11 +94,13 @@ impl Run<'_> {
                 self.cluster.sleep_ms(RECONNECT_MS).await;
             }
         };
+
         tokio::select! {
             biased;
             () = rivals => {}
             () = renewals => {}
         }
+
         third.proxy.kill();
         world.stop_server(site);
         // The promoted replica takes the old primary's place, where the probes expect it.
