@@ -106,6 +106,7 @@ impl Client {
             want.name.as_str(),
             want.request
         ));
+
         let (answer, answered) = oneshot::channel();
         let cancel = Arc::new(CancelSignal::default());
         let asked = InFlightAcquire {
@@ -117,6 +118,7 @@ impl Client {
             cancel: cancel.clone(),
         };
         tokio::spawn(asked.deliver(answer));
+
         let answered = tokio::select! {
             biased;
             Ok(answered) = answered => answered,
@@ -126,6 +128,7 @@ impl Client {
                 return Outcome::NoAnswer;
             }
         };
+
         match answered {
             Ok(granted) => {
                 let ends = sent + granted.served_for + granted.validity.as_duration();
@@ -201,16 +204,19 @@ impl Client {
         let kept_until = self.clock.when(self.clock.now() + keep_for);
         let now = shared.now();
         let again = shared.state().released.contains_key(held.granted.id.value.as_str());
+
         let mut promised = now;
         if let Some(span) = &mut shared.state().history.leases[held.granted.lease].held {
             promised = span.until;
             span.until = span.until.min(now);
         }
+
         let call = async {
             let proxy = self.reach(held.proxy).await?;
             proxy.release(&held.granted.id, keep_for).await.ok()
         };
         let outcome = self.call_with_timeout(call).await;
+
         if outcome == Some(ReleaseOutcome::Released) && !shared.state().is_revoked(&held.granted.id)
         {
             // A minimum hold never outlasts the original lease.
@@ -221,6 +227,7 @@ impl Client {
             };
             shared.state().history.minimum_holds.push(kept);
         }
+
         let may_be_lost = shared.state().is_revoked(&held.granted.id);
         if outcome == Some(ReleaseOutcome::NotHeld)
             && !again
@@ -234,6 +241,7 @@ impl Client {
             };
             shared.state().history.denials.push(denial);
         }
+
         shared.note(format_args!(
             "{} releases {}: {outcome:?}",
             self.label,
@@ -247,6 +255,7 @@ impl Client {
         let shared = &self.world.shared;
         let sent = self.clock.now();
         let is_ending = self.is_ending(held);
+
         let call = async {
             let proxy = self.reach(held.proxy).await?;
             let lease = proxy.renew(&held.granted.id, ttl).await.ok()?;
@@ -256,18 +265,21 @@ impl Client {
             lease.held.then_some(ends)
         };
         let renewed = self.call_with_timeout(call).await;
+
         shared.note(format_args!(
             "{} renews {}: {}",
             self.label,
             held.granted.id.name.as_str(),
             renewed.is_some()
         ));
+
         if is_ending && renewed.is_some() {
             let what = "renew, after it had been revoked,".to_owned();
             let intrusion =
                 StaleLockIdUse { at: shared.now(), lease: held.granted.lease, what, worked: true };
             shared.state().history.stale_id_uses.push(intrusion);
         }
+
         let Some(ends) = renewed else { return };
         held.ends = ends;
         let until = self.clock.when(ends);
@@ -285,6 +297,7 @@ impl Client {
     async fn check(&self, held: &HeldLease) {
         let shared = &self.world.shared;
         let sent = self.clock.now();
+
         let call = async {
             let proxy = self.reach(held.proxy).await?;
             let lease = proxy.check(&held.granted.id).await.ok()?;
@@ -298,6 +311,7 @@ impl Client {
             Some(lease.held)
         };
         let answer = self.call_with_timeout(call).await;
+
         let now = self.clock.now();
         // The proxy subtracts the request's duration and the drift from the remaining time.
         let clearly = now + (now - sent) + Duration::from_millis(10) < held.ends;
@@ -323,7 +337,8 @@ impl Client {
 
     /// Records the validity on which the client relies, and the actual expiry on the nodes.
     fn record_validity(&self, proxy: &Proxy, held: &HeldLease, ends: Instant) {
-        let (lease, until) = (held.granted.lease, self.clock.when(ends));
+        let lease = held.granted.lease;
+        let until = self.clock.when(ends);
         let kept_until = proxy.kept_until(&held.granted.id);
         // A validity that has already ended needs no check.
         if until > self.world.shared.now() {
@@ -340,8 +355,9 @@ impl Client {
     pub async fn write(&self, held: &HeldLease) -> bool {
         self.travel().await;
         let now = self.world.shared.now();
-        let (name, token) =
-            (held.granted.id.name.as_str(), held.granted.id.token.expect("it was required"));
+        let name = held.granted.id.name.as_str();
+        let token = held.granted.id.token.expect("it was required");
+
         let state = &mut *self.world.shared.state();
         let reads = held.granted.id.mode == HoldMode::Shared;
         let accepted = if reads {
@@ -349,6 +365,7 @@ impl Client {
         } else {
             state.register.write(name, token)
         };
+
         state.history.note(
             now,
             format_args!(
@@ -372,6 +389,7 @@ impl Client {
         let shared = self.world.shared.clone();
         while shared.now() < workload.until || self.needs_more_grants() {
             shared.sleep(shared.span(0, workload.rests_ms)).await;
+
             let ttl_ms = shared.with_rng(|rng| *workload.ttls.choose(rng).expect("there are some"));
             let name =
                 format!("name-{}", shared.with_rng(|rng| rng.random_range(0..workload.names)));
@@ -383,6 +401,7 @@ impl Client {
                 want.request =
                     Some((shared.with_rng(|rng| rng.next_u64()).to_be_bytes().repeat(2), 1));
             }
+
             match self.acquire_with_retries(want, workload.crowd).await {
                 None => {}
                 Some(held) if workload.crowd => {
@@ -448,12 +467,14 @@ impl Client {
             } else {
                 any
             };
+
             // Some clients give up almost immediately, at an arbitrary point of the attempt.
             let timeout = if shared.one_in(4) && !patient {
                 shared.span(0, 40)
             } else {
                 want.wait + shared.span(100, 2_000)
             };
+
             let request = want.request.as_mut();
             match request {
                 // Some clients wrongly fail to increase the attempt number.
@@ -462,6 +483,7 @@ impl Client {
                 None if attempt > 1 => return None,
                 None => {}
             }
+
             match self.acquire(proxy, &want, timeout, None).await {
                 Outcome::Held(held) => return Some(held),
                 Outcome::Refused => return None,
@@ -478,6 +500,7 @@ impl Client {
             let Some(still) = self.downgrade(&held).await else { return };
             held = still;
         }
+
         for _ in 0..shared.with_rng(|rng| rng.random_range(0..5)) {
             shared.sleep(shared.span(0, (ttl_ms / 3).min(holds_ms))).await;
             if !self.may_use(&held) {
@@ -507,10 +530,12 @@ impl Client {
             }
             self.write(&held).await;
         }
+
         if shared.one_in(3) {
             // Another proxy serves the rest.
             held.proxy = shared.with_rng(|rng| rng.random_range(0..self.world.size.proxies));
         }
+
         if shared.one_in(5) {
             // The client crashes without releasing, and may later write with its stale token.
             if shared.one_in(2) {
@@ -519,6 +544,7 @@ impl Client {
             }
             return;
         }
+
         // A minimum hold is guaranteed only within the lease's validity.
         let left = held.ends.saturating_duration_since(self.clock.now());
         let keep_for = if held.granted.id.supports_minimum_hold() && shared.one_in(6) {
@@ -536,26 +562,31 @@ impl Client {
     /// Downgrades the lease to shared. The client stops writing first, and abandons the lease if it
     /// gets no response.
     async fn downgrade(&self, held: &HeldLease) -> Option<HeldLease> {
-        let (shared, sent) = (&self.world.shared, self.clock.now());
+        let shared = &self.world.shared;
+        let sent = self.clock.now();
         let now = shared.now();
         shared.state().history.leases[held.granted.lease]
             .held
             .iter_mut()
             .for_each(|span| span.until = span.until.min(now));
+
         let call = async {
             let proxy = self.reach(held.proxy).await?;
             let lease = proxy.downgrade(&held.granted.id, held.ttl).await.ok()?;
             lease.validity.filter(|_| lease.held).map(|validity| (lease.served_for, validity))
         };
         let (served_for, validity) = self.call_with_timeout(call).await?;
-        let (id, ends, now) =
-            (held.granted.id.shared(), sent + served_for + validity.as_duration(), shared.now());
+
+        let id = held.granted.id.shared();
+        let ends = sent + served_for + validity.as_duration();
+        let now = shared.now();
         let until = self.clock.when(ends);
         shared.note(format_args!(
             "{} lets others share {} until {until:?}",
             self.label,
             id.name.as_str()
         ));
+
         let lease =
             shared.state().history.downgrade(held.granted.lease, HeldInterval { from: now, until });
         Some(HeldLease {
@@ -570,6 +601,7 @@ impl Client {
         let shared = &self.world.shared;
         // Some delays are long enough for a resync.
         shared.sleep(shared.span(0, if shared.one_in(3) { 3_000 } else { 500 })).await;
+
         // A repeated release with a minimum hold is idempotent, so only a plain one is tried.
         let what = shared.with_rng(|rng| *["renew", "check", "release"].choose(rng).expect("some"));
         let call = async {
@@ -584,10 +616,12 @@ impl Client {
             })
         };
         let Some(worked) = self.call_with_timeout(call).await else { return };
+
         // A revoked minimum hold is stored as the revoked lease, which its holder may release.
         if what == "release" && !keep_for.is_zero() && shared.state().is_revoked(&held.granted.id) {
             return;
         }
+
         let intrusion = StaleLockIdUse {
             at: shared.now(),
             lease: held.granted.lease,
@@ -610,7 +644,8 @@ struct InFlightAcquire {
 
 impl InFlightAcquire {
     async fn deliver(self, answer: oneshot::Sender<Result<Granted, &'static str>>) {
-        let (client, shared) = (&self.client, &self.client.world.shared);
+        let client = &self.client;
+        let shared = &self.client.world.shared;
         let Some(proxy) = client.reach(self.proxy).await else { return };
         let valid_until = |served_for, validity: redlockd_engine::lease::validity::Validity| {
             client.clock.when(self.sent + served_for + validity.as_duration())

@@ -34,14 +34,17 @@ impl SimEnv {
 
 impl Env for SimEnv {
     fn now(&self) -> Instant {
-        let (now, (from, span)) = (self.shared.time.now(), self.still());
+        let now = self.shared.time.now();
+        let (from, span) = self.still();
         self.clock.reading_at(if now <= from { now } else { from.max(now.saturating_sub(span)) })
     }
 
     fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()> {
-        let (at, (from, span)) = (self.clock.when(deadline), self.still());
+        let at = self.clock.when(deadline);
+        let (from, span) = self.still();
         let at = if at <= from { at } else { at + span };
-        let (time, gate) = (self.shared.time, self.gate.clone());
+        let time = self.shared.time;
+        let gate = self.gate.clone();
         Box::pin(async move {
             time.until(at).await;
             gate.wait_until_running(time).await;

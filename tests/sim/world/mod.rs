@@ -94,6 +94,7 @@ impl WorldConfig {
                 format!("n{node}")
             }
         };
+
         ClusterConfig {
             nodes: (0..self.nodes).map(|node| name(node).into()).collect(),
             counter: self.counter,
@@ -233,7 +234,8 @@ impl SharedWorld {
 
     /// Records a fault that starts now and lasts for `span`. Returns its end.
     pub fn fault(&self, to: String, what: impl fmt::Display, span: Duration) -> RunTime {
-        let (from, until) = (self.now(), self.now() + span);
+        let from = self.now();
+        let until = self.now() + span;
         self.note(format_args!("fault {to}: {what} for {span:?}"));
         self.state().history.faults.push(Fault { what: what.to_string(), to, from, until });
         until
@@ -259,6 +261,7 @@ impl World {
             (size.nodes + 1..=2 * size.nodes + 1)
                 .map(|number| RedisHost::new(number, &size, others)),
         );
+
         let state = WorldState {
             rng,
             history: if verbose { History::verbose() } else { History::default() },
@@ -287,6 +290,7 @@ impl World {
             violations: Vec::new(),
             record_writers: None,
         };
+
         let shared =
             Arc::new(SharedWorld { time: ReferenceTime::begin(), state: Mutex::new(state) });
         let world = Arc::new(Self { shared, size, proxies: Mutex::default() });

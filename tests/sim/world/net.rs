@@ -102,7 +102,9 @@ impl ConnectionState {
         let Some(closer) = self.closer.lock().expect("nobody panics with it").take() else {
             return;
         };
-        let (shared, gate, delay) = (shared.clone(), gate.clone(), shared.span(0, 2));
+        let shared = shared.clone();
+        let gate = gate.clone();
+        let delay = shared.span(0, 2);
         tokio::spawn(async move {
             shared.sleep(delay).await;
             gate.wait_until_running(shared.time).await;
@@ -162,20 +164,24 @@ impl Node for SimNode {
 
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
         Box::pin(async move {
-            let (shared, server) = (&self.shared, self.server());
+            let shared = &self.shared;
+            let server = self.server();
             shared.sleep(server.delay()).await;
             server.requests_pass().await;
+
             let end = server.accept();
             if let Some(end) = &end
                 && server.site != self.server().site
             {
                 // A real proxy's next lookup shows that the hostname has moved meanwhile.
-                let (node, wire) = (self.clone(), end.wire.clone());
+                let node = self.clone();
+                let wire = end.wire.clone();
                 tokio::spawn(async move {
                     node.shared.sleep(Duration::from_secs(2)).await;
                     wire.cut(&node.shared, &node.gate, "its name leads elsewhere");
                 });
             }
+
             shared.sleep(server.delay()).await;
             server.replies_pass().await;
             self.gate.wait_until_running(shared.time).await;
@@ -189,6 +195,7 @@ impl Node for SimNode {
             let (subscription, messages) = mpsc::unbounded_channel();
             let mut accepted = None;
             let node = self.server();
+
             node.round_trip(|site| {
                 if site.up {
                     let number = site.add_subscription(Subscription {
@@ -199,6 +206,7 @@ impl Node for SimNode {
                 }
             })
             .await;
+
             let (number, starts) =
                 accepted.ok_or_else(|| ConnectionError::Closed("connection refused".into()))?;
             Ok(Box::new(SimSubscription { node, number, starts, messages, next: None })
@@ -270,7 +278,8 @@ impl PubSubConnection for SimSubscription {
 
 impl Drop for SimSubscription {
     fn drop(&mut self) {
-        let (number, starts) = (self.number, self.starts);
+        let number = self.number;
+        let starts = self.starts;
         let site = &mut self.node.shared.state().sites[self.node.site];
         if site.starts == starts {
             site.close_subscriptions(|open, _| open == number);
@@ -317,6 +326,7 @@ impl SimNode {
         let lands_late = self.shared.one_in(2);
         let (closer, closed) = oneshot::channel();
         let (requests, inbox) = mpsc::unbounded_channel();
+
         let wire = {
             let site = &mut self.shared.state().sites[self.site];
             if !site.up {
@@ -335,6 +345,7 @@ impl SimNode {
             site.wires.push(wire.clone());
             wire
         };
+
         let (replies, outbox) = mpsc::unbounded_channel();
         let node = Self { shared: self.shared.clone(), gate: self.gate.clone(), ..*self };
         tokio::spawn(deliver_replies(
@@ -343,13 +354,12 @@ impl SimNode {
             outbox,
         ));
         tokio::spawn(serve(node, wire.clone(), inbox, replies));
+
         let votes = !self.shared.state().sites[self.site].is_counter;
         let placement = self.shared.state().placement(self.site);
-        let (shared, gate, planner) = (
-            self.shared.clone(),
-            self.gate.clone(),
-            PipelinePlanner::new(fake_redis::scripts(), votes),
-        );
+        let shared = self.shared.clone();
+        let gate = self.gate.clone();
+        let planner = PipelinePlanner::new(fake_redis::scripts(), votes);
         Some(SimConnection {
             placement,
             shared,
@@ -392,6 +402,7 @@ async fn serve(
         shared.time.until(request.arrives).await;
         node.requests_pass().await;
         sleep_past(shared, || shared.state().sites[wire.site].paused_until).await;
+
         let cuts = node.line().cuts_one_in;
         if cuts > 0 && shared.one_in(cuts) {
             wire.cut(shared, &node.gate, "connection reset on the way there");
@@ -400,6 +411,7 @@ async fn serve(
             wire.cut(shared, &node.gate, "connection reset by the server");
             return;
         }
+
         let send: Box<dyn FnOnce() + Send> = match request.work {
             RequestBody::Probe(answer) => {
                 let probe = shared.state().sites[wire.site].server.probe();
@@ -409,6 +421,7 @@ async fn serve(
                 let fails = node.line().fails_one_in;
                 // Model a script that is killed, or that hits an error that `pcall` cannot catch.
                 let breaks = fails > 0 && shared.one_in(fails);
+
                 // A server may serve other connections between two pipelined commands.
                 let line = node.line();
                 // Probes are small, so only a pipeline with an acquire spans several segments.
@@ -425,6 +438,7 @@ async fn serve(
                 } else {
                     None
                 };
+
                 let (first, rest) = request.split_at(split_at.unwrap_or(request.len()));
                 let mut answers = redis_host::execute(shared, &wire, &batch, first, breaks);
                 if !rest.is_empty() {
@@ -448,6 +462,7 @@ async fn serve(
                 Box::new(move || drop(answer.send(Ok(answers))))
             }
         };
+
         if cuts > 0 && shared.one_in(cuts) {
             wire.cut(shared, &node.gate, "connection reset on the way back");
         }
@@ -464,7 +479,8 @@ fn is_alive(shared: &SharedWorld, wire: &ConnectionState) -> bool {
 /// Returns the offsets at which the commands of a pipelined request end, outside transactions.
 fn command_ends(request: &[u8]) -> Vec<usize> {
     let mut ends = Vec::new();
-    let (mut end, mut in_transaction) = (0, false);
+    let mut end = 0;
+    let mut in_transaction = false;
     while let Some((_, length)) = resp::read(&request[end..]).expect("commands are sent whole") {
         match &request[end..end + length] {
             b"*1\r\n$5\r\nMULTI\r\n" => in_transaction = true,
@@ -600,7 +616,9 @@ impl Connection for SimConnection {
                     .iter()
                     .position(|it| it.server.probe().run_id == run_id)?,
             };
-            let (shared, gate) = (self.shared.clone(), self.gate.clone());
+
+            let shared = self.shared.clone();
+            let gate = self.gate.clone();
             let mut info = None;
             let read = |host: &mut RedisHost| {
                 info = (host.up || host.replication.follows.is_some())

@@ -34,7 +34,8 @@ pub async fn revoke_randomly(world: Arc<World>, names: usize, until: RunTime) {
 
 /// Revokes a lease as the `Revoke` RPC does. Returns whether there was a lease to revoke.
 pub async fn revoke(world: &Arc<World>, proxy: usize, name: &str, manner: RevokeMode) -> bool {
-    let (shared, proxy) = (&world.shared, world.proxy(proxy));
+    let shared = &world.shared;
+    let proxy = world.proxy(proxy);
     proxy.gate.wait_until_running(shared.time).await;
     let revoked =
         proxy.coordinator.revoke(&LockName::new(name).expect("a good name"), None, manner).await;
@@ -59,6 +60,7 @@ pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
             if shared.now() >= until {
                 return;
             }
+
             let proxy = world.proxy(shared.with_rng(|rng| rng.random_range(0..world.size.proxies)));
             // A paused or killed proxy does not respond.
             tokio::select! {
@@ -66,6 +68,7 @@ pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
                 () = proxy.gate.wait_until_running(shared.time) => {}
                 () = shared.sleep(Duration::from_millis(500)) => continue,
             }
+
             let begun = tokio::select! {
                 biased;
                 begun = proxy.coordinator.start_migration(prefix, to) => begun,
@@ -76,10 +79,12 @@ pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
                 proxy.number,
                 begun.as_ref().map(ToString::to_string)
             ));
+
             if matches!(begun, Ok(_) | Err(MigrationStartError::TooSoon(_))) {
                 // All earlier migrations have completed.
                 shared.state().history.moved = before as u64;
             }
+
             if let Some(source) =
                 begun.as_ref().ok().map(|table| table.placement_of_prefix(prefix).group().clone())
                 && shared.one_in(4)
@@ -99,6 +104,7 @@ pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
                 shared.note(format_args!("abort of the migration of {prefix}: {aborted:?}"));
                 continue;
             }
+
             if matches!(begun, Ok(_) | Err(MigrationStartError::Not(PrefixMigrationError::IsThere)))
             {
                 break;

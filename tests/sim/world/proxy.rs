@@ -120,7 +120,8 @@ pub struct LockRequest {
 
 /// Returns an exclusive request that does not wait.
 pub fn exclusive(name: &str, client: &str, ttl: Ttl) -> LockRequest {
-    let (name, client) = (LockName::new(name).unwrap(), client.to_owned());
+    let name = LockName::new(name).unwrap();
+    let client = client.to_owned();
     LockRequest {
         name,
         more: Vec::new(),
@@ -211,10 +212,12 @@ impl GroupBuilder<'_> {
         seat: Option<MembershipHandle>,
     ) -> Arc<NodeLink> {
         let offset = if seat.is_some() { self.nodes[index] } else { self.world.size.nodes };
-        let (timing, site) =
-            (LinkConfig::new(timeout, Ttl::LONGEST.as_duration()), self.first + offset);
-        let (shared, gate) = (self.world.shared.clone(), self.gate.clone());
+        let timing = LinkConfig::new(timeout, Ttl::LONGEST.as_duration());
+        let site = self.first + offset;
+        let shared = self.world.shared.clone();
+        let gate = self.gate.clone();
         let node = Box::new(SimNode { shared, proxy: self.number, site, gate });
+
         // The counter has no node index.
         let index = if seat.is_some() { index } else { 0 };
         Arc::new(NodeLink::new(
@@ -235,9 +238,12 @@ impl GroupBuilder<'_> {
         name: &str,
     ) -> (NodeGroup, Vec<Arc<NodeLink>>) {
         let Self { world, env, metrics, .. } = self;
-        let (nodes, counter) = (self.nodes.len(), world.size.counter);
+        let nodes = self.nodes.len();
+        let counter = world.size.counter;
         let quorum = Quorum::of(nodes).expect("a number of nodes that can be configured");
-        let (key_prefix, drift) = (config.group.key_prefix.to_string(), DriftFactor::DEFAULT);
+        let key_prefix = config.group.key_prefix.to_string();
+        let drift = DriftFactor::DEFAULT;
+
         let membership = SharedMembershipState::new(config, quorum, env.now(), env.random());
         membership.set_failover_margin(FAILOVER_MARGIN);
         let id = world.shared.state().configured_ids.get(&self.number).copied();
@@ -253,6 +259,7 @@ impl GroupBuilder<'_> {
             policy,
             self.previous.and_then(|it| it.membership.as_deref()),
         );
+
         let links: Vec<Arc<NodeLink>> = (0..nodes)
             .map(|node| {
                 self.link(
@@ -262,6 +269,7 @@ impl GroupBuilder<'_> {
                 )
             })
             .collect();
+
         let seating = NodeRecovery::new(
             links.clone(),
             quorum,
@@ -272,6 +280,7 @@ impl GroupBuilder<'_> {
         );
         let mut tasks: Vec<BoxFuture<()>> = vec![Box::pin(seating.run())];
         let mut all_links = links.clone();
+
         let settings =
             CoordinatorSettings { quorum, key_prefix, drift, longest_line: 100, handover_limit: 4 };
         let counter = match counter {
@@ -294,6 +303,7 @@ impl GroupBuilder<'_> {
                 FencingCounter::Quorum
             }
         };
+
         let previous = self.previous.map(|previous| &*previous.coordinator);
         let coordinator = Coordinator::to_replace(
             previous,
@@ -303,6 +313,7 @@ impl GroupBuilder<'_> {
             (*env).clone(),
             (*metrics).clone(),
         );
+
         for task in tasks {
             tokio::spawn(select(task, Box::pin(coordinator.stopped())));
         }
@@ -311,6 +322,7 @@ impl GroupBuilder<'_> {
             tokio::spawn(async move { link.run_until(stopped).await });
         }
         (0..nodes).for_each(|node| drop(tokio::spawn(coordinator.clone().run_subscription(node))));
+
         (
             NodeGroup {
                 name: name.into(),
@@ -335,8 +347,9 @@ impl Proxy {
         config: ClusterConfig,
         sites: &[usize],
     ) -> Arc<Self> {
-        let (shared, gate, clock) =
-            (world.shared.clone(), ProcessState::default(), world.monotonic());
+        let shared = world.shared.clone();
+        let gate = ProcessState::default();
+        let clock = world.monotonic();
         shared.state().seen_tokens.on_proxy_start(number);
         let still = ClockFreeze::default();
         let env: Arc<dyn Env> = Arc::new(SimEnv {
@@ -345,11 +358,14 @@ impl Proxy {
             gate: gate.clone(),
             still: still.clone(),
         });
-        let (nodes, bootstrap) = (sites.len(), config.bootstrap);
+
+        let nodes = sites.len();
+        let bootstrap = config.bootstrap;
         let labels: Vec<Arc<str>> = (0..nodes).map(|node| format!("n{node}").into()).collect();
         let metrics = Arc::new(
             Registry::new().expect("our own buckets").metrics(&labels, Some(&"fence".into())),
         );
+
         let start = |config, first, name: &str| {
             let part = GroupBuilder {
                 world,
@@ -363,12 +379,14 @@ impl Proxy {
             };
             part.start(config, bootstrap && first == 0, name)
         };
+
         let configured = (*config.group.first).clone();
         let mut parts = vec![start(config, 0, DEFAULT_GROUP)];
         if world.size.moves {
             // The second group uses the spare servers.
             parts.push(start(world.size.second_group(number), nodes + 1, EU));
         }
+
         let links = parts.iter().flat_map(|(_, links)| links.clone()).collect();
         let quorum = Quorum::of(nodes).expect("a number of nodes that can be configured");
         let coordinator =
@@ -376,10 +394,13 @@ impl Proxy {
         if world.size.moves {
             tokio::spawn(coordinator.clone().run_migrations());
         }
+
         let admission = admission::AdmissionControl::new(1_000, 1_000, env, metrics);
         let sessions = SessionManager::new(coordinator.clone(), admission.clone());
         tokio::spawn(run_housekeeping(coordinator.clone(), shared.clone(), gate.clone()));
-        let (open, streams) = (Mutex::default(), Mutex::default());
+
+        let open = Mutex::default();
+        let streams = Mutex::default();
         Arc::new(Self {
             number,
             gate,
@@ -413,6 +434,7 @@ impl Proxy {
             nodes: &sites,
             previous: Some(previous),
         };
+
         let (group, _) =
             builder.start(world.size.cluster(self.number, false), false, DEFAULT_GROUP);
         self.coordinator.replace_group(group, is_retry).await.is_ok()
@@ -443,15 +465,18 @@ impl Proxy {
             .expect("nobody panics with it")
             .iter()
             .for_each(CancellationToken::cancel);
+
         let open = std::mem::take(&mut *self.open.lock().expect("nobody panics with it"));
         let now = self.shared.now();
         open.into_iter()
             .for_each(|call| self.shared.state().history.calls[call].answered = Some(now));
+
         let sites: Vec<_> =
             self.shared.state().sites.iter().map(|site| site.wires.clone()).collect();
         for wire in sites.iter().flatten().filter(|wire| wire.proxy == self.number) {
             wire.cut(&self.shared, &self.gate, "the proxy was killed");
         }
+
         let hang_up = |site: &mut RedisHost| {
             site.close_subscriptions(|_, subscription| subscription.proxy == self.number)
         };
@@ -496,6 +521,7 @@ impl Proxy {
         let allowance = want.wait + SPLIT_VOTE_ALLOWANCE + RESPONSE_ALLOWANCE;
         let entered =
             self.enter(format!("acquire {} by {}", want.name.as_str(), want.client), allowance);
+
         let mut spec = want.spec(received);
         spec.options.hold_for = want.hold_for;
         // A multi-key request waits in several queues in turn, so its order is not checked.
@@ -503,6 +529,7 @@ impl Proxy {
         // A retry bypasses the queue to take over the lock of its earlier attempt.
         let is_retry = spec.request_id.as_ref().is_some_and(|(_, attempt)| *attempt > 1);
         let mut waits = (waits_for_one && !is_retry).then(|| self.record_wait(want));
+
         let outcome = tokio::select! {
             biased;
             outcome = self.coordinator.acquire_lock(spec) => outcome,
@@ -512,6 +539,7 @@ impl Proxy {
             }
         };
         drop(entered);
+
         if let (Ok(grant), Some(waits)) = (&outcome, &mut waits) {
             waits.got(slot(&grant.lock_id()));
         }
@@ -520,6 +548,7 @@ impl Proxy {
             Ok(grant) => grant,
             Err(failure) => return Some(Err(label(&failure))),
         };
+
         // The client may cancel after the grant but before the response is written.
         tokio::select! {
             biased;
@@ -528,6 +557,7 @@ impl Proxy {
         }
         self.gate.wait_until_running(self.shared.time).await;
         let Some((validity, served_for)) = grant.answer() else { return Some(Err("too late")) };
+
         let id = grant.lock_id();
         let lease = self.granted(want, &id, valid_until(served_for, validity));
         grant.delivered();
@@ -543,9 +573,11 @@ impl Proxy {
             want.name.as_str(),
             want.client
         ));
+
         let kept_until = self.kept_until(id);
         let state = &mut *self.shared.state();
         let lease = state.history.leases.len();
+
         // The lease is granted no earlier than the time at which its last key reached a quorum.
         let mut not_before = None;
         let mut has_superseded_key = false;
@@ -558,11 +590,13 @@ impl Proxy {
             state.owned.insert(id.value.as_str().to_owned());
         }
         record_extra_keys(&mut state.history, lease, id);
+
         // A retry may supersede this attempt between its quorum and its response. That violates no
         // guarantee, because the client uses only the response to its highest attempt.
         if !has_superseded_key {
             state.history.promises.push(ValidityPromise { lease, until, kept_until });
         }
+
         if want.subtree {
             let tops = std::iter::once(&want.name).chain(&want.more);
             state
@@ -577,6 +611,7 @@ impl Proxy {
                 slots: want.slots,
             });
         }
+
         state.history.leases.push(crate::oracle::history::Lease {
             name: id.name.as_str().to_owned(),
             shared: id.mode == HoldMode::Shared,
@@ -604,11 +639,13 @@ impl Proxy {
     }
 
     fn one_kept_until(&self, id: &LockId) -> RunTime {
-        let (now, key) = (self.shared.now(), format!("lock:{}", id.name.as_str()));
+        let now = self.shared.now();
+        let key = format!("lock:{}", id.name.as_str());
         let state = self.shared.state();
         let first = super::lease_of(id.value.as_str());
         let is_ours =
             |value: &str| super::lease_of(value) == first || value.starts_with("blocked:");
+
         let kept = |from: usize| {
             let nodes = state.dns[self.number][from..from + self.quorum.nodes()]
                 .iter()
@@ -618,6 +655,7 @@ impl Proxy {
             ends.sort_unstable_by(|a, b| b.cmp(a));
             ends[self.quorum.size() - 1]
         };
+
         // During a migration, a quorum in either group is enough.
         if self.coordinator.iter().count() > 1 {
             kept(0).max(kept(self.quorum.nodes() + 1))
@@ -641,9 +679,11 @@ impl Proxy {
                 .or_default()
                 .insert(self.number);
         }
+
         let outcome =
             self.coordinator.release_and_keep(id, keep_for).await.map_err(|_| "no quorum");
         drop(entered);
+
         if outcome == Ok(ReleaseOutcome::Released) {
             for id in lock_parts(id) {
                 self.shared.state().owned.remove(id.value.as_str());
@@ -685,6 +725,7 @@ impl Proxy {
         // Include the address, so that a restarted proxy has a different queue.
         let line =
             format!("{name} at proxy {} of {:p}", self.number, Arc::as_ptr(&self.coordinator));
+
         let waits = &mut self.shared.state().history.waits;
         waits.push(Wait {
             name: name.to_owned(),
@@ -697,6 +738,7 @@ impl Proxy {
             got: None,
             left: None,
         });
+
         WaitRecordGuard {
             shared: &self.shared,
             number: waits.len() - 1,

@@ -59,15 +59,19 @@ impl RedisHost {
 
     pub fn new(number: usize, size: &WorldConfig, rng: &mut StdRng) -> Self {
         // Wall clocks differ by seconds and run at different rates.
-        let (offset_us, rate_ppm) =
-            (rng.random_range(0..5_000_000), rng.random_range(-MAX_RATE_PPM..=MAX_RATE_PPM));
+        let offset_us = rng.random_range(0..5_000_000);
+        let rate_ppm = rng.random_range(-MAX_RATE_PPM..=MAX_RATE_PPM);
         let mut server = Server::new(&run_id(number, 1));
+
         let is_second = size.moves && (size.nodes + 1..=2 * size.nodes).contains(&number);
         if (size.established && number < size.nodes) || is_second {
             let ClusterConfig { nodes, counter, max_ttl, .. } = size.cluster(0, false);
-            let (run_id, max_ttl_ms) = (run_id(number, 1), max_ttl.as_millis());
+            let run_id = run_id(number, 1);
+            let max_ttl_ms = max_ttl.as_millis();
+
             // Write the membership record as a format 1 proxy would have left it.
-            let (kind, nodes) = (counter.as_str(), nodes.join(","));
+            let kind = counter.as_str();
+            let nodes = nodes.join(",");
             let (head, group) =
                 if is_second { ("redlockd/2", " group=eu") } else { ("redlockd/1", "") };
             let record = format!(
@@ -78,6 +82,7 @@ impl RedisHost {
                 server.put_field(COUNTERS_KEY, "base", EPOCH.as_micros().to_string().as_bytes());
             }
         }
+
         Self {
             number,
             server,
@@ -197,6 +202,7 @@ pub fn execute(
     } else {
         site.server.answer(clock, request)
     };
+
     // The requests determine the replies, and a checksum is much faster than formatting both.
     state.history.note(now, format_args!("{} {:08x}", wire.label(), crc32fast::hash(request)));
     state.history.explain(|| format_commands(request, &answers));
@@ -212,7 +218,9 @@ pub fn execute(
             state.excused.insert(stored, "the server aborted its release twice");
         }
     }
+
     publish(state, wire.site, now);
+
     let site = &mut state.sites[wire.site];
     for change in site.server.take_changes() {
         let removed = match change {
@@ -232,6 +240,7 @@ pub fn execute(
                 if let Some(why) = resynced.or_else(|| excuse(state, wire, &value)) {
                     state.excused.insert((wire.site, value.clone()), why);
                 }
+
                 let over = over.as_deref().map(text);
                 over.map(|over| KeyRemoval {
                     by: replacing_value(batch, &key, &over, &value),
@@ -252,6 +261,7 @@ pub fn execute(
         };
         state.history.removals.extend(removed);
     }
+
     answers
 }
 
@@ -324,6 +334,7 @@ fn deleting_value(batch: &[Operation], key: &str, old_value: &str) -> String {
             _ => None,
         })
         .collect();
+
     let replaces = |op: &Operation| match op {
         // The holder's release also deletes the revoked form, and an operator deletes any version.
         Operation::EndLease { value, .. } if &**op.key() == key => {
@@ -339,6 +350,7 @@ fn deleting_value(batch: &[Operation], key: &str, old_value: &str) -> String {
         }
         _ => false,
     };
+
     if values.contains_key(old_value)
         || is_resync_write(batch, key)
         || is_revocation(batch, key, old_value)

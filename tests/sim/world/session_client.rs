@@ -168,6 +168,7 @@ impl SessionClient {
         self.note(format_args!("opens stream {} to proxy {proxy}: {options:?}", stream.number));
         let releases_on_disconnect = options.release_on_disconnect;
         stream.send(SessionCommand::Open(options));
+
         ClientSession {
             stream,
             session_id: None,
@@ -190,8 +191,8 @@ impl SessionClient {
 
     fn send_acquire(&self, session: &mut ClientSession) {
         let shared = &self.client.world.shared;
-        let (name, ttl) =
-            (format!("name-{}", self.random_below(self.workload.names as u64)), self.any_ttl());
+        let name = format!("name-{}", self.random_below(self.workload.names as u64));
+        let ttl = self.any_ttl();
         let wait = if shared.one_in(2) { Duration::ZERO } else { shared.span(0, 1_500) };
         let mut want = self.client.request(&name, ttl.as_millis(), wait);
         if shared.one_in(4) {
@@ -200,6 +201,7 @@ impl SessionClient {
         self.client.randomize_lock_type(&mut want, self.workload.names);
         let max_hold =
             shared.one_in(4).then(|| shared.span(ttl.as_millis() / 2, 2 * ttl.as_millis()));
+
         let seq = session.stream.send(SessionCommand::Acquire(want.clone(), max_hold));
         let name = want.name.as_str();
         self.note(format_args!(
@@ -216,6 +218,7 @@ impl SessionClient {
             let numbers: Vec<LeaseNumber> = session.leases.keys().copied().collect();
             numbers.choose(rng).copied()
         });
+
         match (self.random_below(14), any) {
             (0..4, Some(number)) => {
                 let hand = session.leases[&number].hand.clone();
@@ -289,12 +292,16 @@ impl SessionClient {
 
     fn record_event(&self, stream: &SessionStream, keep: &TrackedLease, kind: ObservedEventKind) {
         let until = self.client.clock.when(keep.hand.ends);
-        let (lease, proxy) = (keep.hand.granted.lease, format!("proxy {}", stream.proxy));
-        let (shared, number) = (&self.client.world.shared, stream.number);
+        let lease = keep.hand.granted.lease;
+        let proxy = format!("proxy {}", stream.proxy);
+        let shared = &self.client.world.shared;
+        let number = stream.number;
+
         shared.note(format_args!(
             "{} receives {kind:?} for lease {lease} on stream {number}, until {until:?}",
             self.client.label
         ));
+
         let word = ObservedEvent {
             at: shared.now(),
             stream: number,
@@ -448,6 +455,7 @@ impl SessionClient {
             }
             None => return,
         };
+
         self.extend_validity(&mut keep, term);
         // Ignore a lease that expired before its grant arrived.
         if keep.hand.ends > self.client.clock.now() {
@@ -492,6 +500,7 @@ impl SessionClient {
                 })
             }
         };
+
         if let Some(keep) = keep.filter(|_| not_held) {
             self.record_denial(&keep.hand, self.client.clock.when(keep.hand.ends), "keep");
         }
@@ -533,10 +542,12 @@ impl SessionClient {
         self.record_event(&session.stream, &keep, ObservedEventKind::Released);
         let hand = keep.hand.clone();
         session.over.insert(number, keep);
+
         if released == ReleaseOutcome::NotHeld {
             self.record_denial(&hand, promised, "release");
         } else if self.random_below(4) == 0 {
-            let (id, ttl) = (hand.granted.id.clone(), hand.ttl);
+            let id = hand.granted.id.clone();
+            let ttl = hand.ttl;
             let seq = session.stream.send(SessionCommand::Adopt {
                 lease: hand.granted.lease,
                 id,
@@ -591,14 +602,17 @@ impl SessionClient {
     async fn move_to_new_session(&self, mut old: ClientSession) -> ClientSession {
         let mut new = self.open(self.any_proxy());
         let keeps = std::mem::take(&mut old.leases).into_values().collect();
+
         // The client does not read the old stream during the adoption.
         self.stop_reading(&mut old, 3 * RESPONSE_TIMEOUT);
         let left = self.adopt(&mut new, keeps).await;
         // The old session may release the leases that were not adopted.
         left.iter().for_each(|keep| self.stop_relying_on(keep));
+
         if self.random_below(3) == 0 {
             self.use_old_ids(&mut new).await;
         }
+
         self.resume_reading(&mut old);
         let mut ends = Box::pin(self.end(old));
         // The old proxy may be unresponsive, so keep sending keep-alives in the new session.
@@ -627,6 +641,7 @@ impl SessionClient {
             if keeps.is_empty() || new.is_over {
                 break;
             }
+
             self.ask_to_adopt(new, keeps, attempt, halves);
             let is_adoption =
                 |wanted: &PendingRequest| matches!(wanted, PendingRequest::Adoption(_));
@@ -634,6 +649,7 @@ impl SessionClient {
             while !new.is_over && shared.now() < deadline && new.wanted.values().any(is_adoption) {
                 self.listen(new, Duration::from_millis(50)).await;
             }
+
             keeps = std::mem::take(&mut new.failed);
             // Also retry the adoptions that got no response.
             let open = take_where(&mut new.wanted, is_adoption).into_iter();
@@ -658,6 +674,7 @@ impl SessionClient {
             if halves {
                 keep.hand.ttl = Ttl::from_millis(half, Ttl::LONGEST).expect("less than a good one");
             }
+
             let seq = new.stream.send(SessionCommand::Adopt {
                 lease,
                 id,
@@ -699,12 +716,14 @@ impl SessionClient {
         if old.releases_on_disconnect {
             self.mark_all_released(&mut old);
         }
+
         self.note(format_args!("breaks stream {}", old.stream.number));
         // In half of the cases, the new stream arrives before the proxy sees the old one break.
         if shared.one_in(2) {
             old.stream.break_off();
             shared.sleep(shared.span(0, 2_500)).await;
         }
+
         match old.session_id.clone().filter(|_| !shared.one_in(3)) {
             Some(session_id) => {
                 let options = SessionOptions {

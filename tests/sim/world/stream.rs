@@ -152,11 +152,13 @@ impl SessionStream {
             }
         });
         let book = Arc::new(Mutex::new(book));
+
         let number = {
             let state = &mut *world.shared.state();
             state.streams += 1;
             state.streams
         };
+
         let (to_proxy, inbox) = mpsc::unbounded_channel();
         let (tell, words) = mpsc::channel(MAX_UNREAD_EVENTS);
         let end = ProxyEnd {
@@ -166,6 +168,7 @@ impl SessionStream {
             cut: CancellationToken::new(),
         };
         end.proxy.streams.lock().expect("nobody panics with it").push(end.cut.clone());
+
         if !end.proxy.gate.is_dead() {
             let outbox = end.proxy.sessions.open(
                 end.clone().inbound(inbox),
@@ -175,6 +178,7 @@ impl SessionStream {
             let outbox = outbox.unwrap_or_else(|full| panic!("{full:?}"));
             tokio::spawn(end.forward_events(outbox, tell));
         }
+
         let seq = before.map_or(0, |before| before.seq);
         Self {
             world: world.clone(),
@@ -225,7 +229,8 @@ impl SessionStream {
     pub fn pause_reading_until(&self, until: RunTime) {
         let now = self.world.shared.now();
         let book = &mut *self.book();
-        let (before, until) = (book.deaf_until.max(now), until.max(now));
+        let before = book.deaf_until.max(now);
+        let until = until.max(now);
         book.deaf_until = until;
         let calls = &mut self.world.shared.state().history.calls;
         book.open
@@ -291,6 +296,7 @@ impl ProxyEnd {
             let (arrives, sent) = inbox.recv().await?;
             end.proxy.shared.time.until(arrives).await;
             end.proxy.gate.wait_until_running(end.proxy.shared.time).await;
+
             let inbound = match sent {
                 ClientFrame::Message(seq, ask) => ClientInput::Message(end.on_request(seq, ask)),
                 ClientFrame::Ended => {
@@ -304,6 +310,7 @@ impl ProxyEnd {
             };
             Some((inbound, (end, inbox)))
         };
+
         stream::unfold((self, inbox), next).boxed()
     }
 
@@ -359,6 +366,7 @@ impl ProxyEnd {
                 ClientRequest::Close
             }
         };
+
         Message { seq, received, request }
     }
 
@@ -436,6 +444,7 @@ impl ProxyEnd {
                     Some((room, poll_fn(|context| outbox.poll_next(context)).await))
                 } => response,
             };
+
             match response {
                 Some((room, Some(Ok(response)))) => {
                     let event = self.to_client_event(response);
@@ -460,6 +469,7 @@ impl ProxyEnd {
             let counts_from = base.expect("it names a message that was sent");
             ValidityWindow { counts_from, ends: counts_from + since + validity.as_duration() }
         };
+
         match what {
             SessionEvent::Opened { session_id, resumed, leases, .. } => {
                 self.retain_leases(&leases);
@@ -542,7 +552,9 @@ impl ProxyEnd {
         term: ValidityWindow,
     ) -> ClientEvent {
         let SessionLeaseInfo { lease: number, id, .. } = view;
-        let (until, asked) = (self.clock.when(term.ends), self.book().asked.get(&number).cloned());
+        let until = self.clock.when(term.ends);
+        let asked = self.book().asked.get(&number).cloned();
+
         let lease = match asked {
             Some(SessionCommand::Acquire(want, _)) => self.proxy.granted(&want, &id, until),
             Some(SessionCommand::Adopt { lease, .. }) => {
@@ -551,6 +563,7 @@ impl ProxyEnd {
             }
             asked => panic!("granted in answer to {asked:?}"),
         };
+
         self.book().leases.insert(number, (lease, id.clone()));
         ClientEvent::Granted { number, lease, id, validity, term }
     }

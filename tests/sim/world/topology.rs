@@ -45,7 +45,8 @@ impl RedisHost {
 
     /// Returns the part of `INFO` that the proof of a lossless failover reads.
     pub fn info(&self, now: RunTime) -> String {
-        let (probe, state) = (self.server.probe(), &self.replication);
+        let probe = self.server.probe();
+        let state = &self.replication;
         let role = if state.follows.is_some() { "slave" } else { "master" };
         let replid = state.follows.as_ref().unwrap_or(&probe.replication.replid);
         let ReplicationState {
@@ -64,7 +65,8 @@ impl RedisHost {
 impl WorldState {
     /// Returns what a discovery reports about the server at `site`.
     pub fn placement(&self, site: usize) -> Option<DiscoveredPrimary> {
-        let (host, mut placement) = (&self.sites[site], DiscoveredPrimary::default());
+        let host = &self.sites[site];
+        let mut placement = DiscoveredPrimary::default();
         placement.is_slot = self.topology == Topology::Slots;
         placement.config_epoch = (!placement.is_slot).then_some(host.replication.config_epoch);
         (self.topology != Topology::Plain && !host.is_counter).then_some(placement)
