@@ -15,7 +15,8 @@ fn bounds() -> TtlBounds {
 /// Returns the field for which a request on `names` is rejected, if any.
 fn rejected_field(names: impl IntoIterator<Item = String>, slots: u32) -> Option<&'static str> {
     let mut names = names.into_iter();
-    let (name, mode) = (names.next().unwrap(), LockMode::All.into());
+    let name = names.next().unwrap();
+    let mode = LockMode::All.into();
     let request = AcquireRequest {
         name,
         more_names: names.collect(),
@@ -57,7 +58,8 @@ fn a_minimum_hold_is_at_most_max_ttl() {
 
 #[test]
 fn at_most_64_queued_readers_attempt_together() {
-    let (mut queues, name) = (WaitQueues::<(), ()>::new(100), LockName::new("a").unwrap());
+    let mut queues = WaitQueues::<(), ()>::new(100);
+    let name = LockName::new("a").unwrap();
     let tickets: Vec<_> =
         (0..65).map(|_| queues.join(&name, (), HoldMode::Shared, 1).unwrap()).collect();
     assert!(queues.is_eligible(&name, tickets[63]) && !queues.is_eligible(&name, tickets[64]));

@@ -62,17 +62,22 @@ fn scans(world: &TestCluster) -> Vec<usize> {
 #[tokio::test(start_paused = true)]
 async fn list_subtracts_its_own_duration_from_remaining_times() {
     let world = world_with_locks(3).await;
+
     let first = world.list(&page(2)).await.unwrap();
     assert_eq!(
         (held(&first), first.next_after),
         (vec![(0, 3), (1, 3)], LockName::new("0001").ok())
     );
-    let (start, before) = (Instant::now(), scans(&world)[0]);
+
+    let start = Instant::now();
+    let before = scans(&world)[0];
     let listing = world.list(&page(LOCK_COUNT)).await.unwrap();
-    let (steps, took) =
-        ((scans(&world)[0] - before) as u64, u64::try_from(ms_since(start)).unwrap());
+    let steps = (scans(&world)[0] - before) as u64;
+    let took = u64::try_from(ms_since(start)).unwrap();
+
     assert!((4..=6).contains(&steps), "{steps}");
     assert_eq!(took, 10 * steps, "one step at a time, all nodes side by side");
+
     // The node clocks are frozen, so each lock had ten minutes left when its page was requested.
     let left = |sent: u64| 600_000 + sent - took - DriftFactor::DEFAULT.drift_ms(600_000 + sent);
     let expected: BTreeSet<u64> = (0..steps).map(|step| left(10 * step)).collect();
@@ -88,7 +93,8 @@ async fn list_pauses_between_pages_when_other_clients_are_active() {
     [1, 2]
         .into_iter()
         .for_each(|caller| world.coordinator.client_activity().record_activity(caller));
-    let (start, before) = (Instant::now(), scans(&world)[0]);
+    let start = Instant::now();
+    let before = scans(&world)[0];
     world.list(&page(LOCK_COUNT)).await.unwrap();
     let steps = (scans(&world)[0] - before) as u64;
     assert!(steps >= 4, "{steps}");
@@ -131,7 +137,8 @@ async fn list_retries_a_page_that_times_out() {
             world.nodes[2].set_delay(delay);
         }
     };
-    let (spec, start) = (page(LOCK_COUNT), Instant::now());
+    let spec = page(LOCK_COUNT);
+    let start = Instant::now();
     let (listing, ()) = tokio::join!(world.list(&spec), slow);
     let expected: Vec<_> = (0..LOCK_COUNT).map(|number| (number, 3)).collect();
     assert_eq!(held(&listing.unwrap()), expected);
@@ -140,7 +147,8 @@ async fn list_retries_a_page_that_times_out() {
 
     // A node that is unresponsive from the first page is not retried.
     world.nodes[2].set_delay(1_500);
-    let (listing, ms) = (world.list(&spec).await.unwrap(), ms_since(start));
+    let listing = world.list(&spec).await.unwrap();
+    let ms = ms_since(start);
     assert!(listing.held.iter().all(|held| held.nodes == 2) && ms < 3_000, "{ms} ms");
 }
 
@@ -187,8 +195,8 @@ async fn list_unordered(
     world: &TestCluster,
     between_pages: impl AsyncFn(usize),
 ) -> Result<BTreeSet<usize>, NoQuorum> {
-    let (router, mut position) =
-        (NodeGroupRouter::one(world.coordinator.clone()), ListingPosition::default());
+    let router = NodeGroupRouter::one(world.coordinator.clone());
+    let mut position = ListingPosition::default();
     let mut all = BTreeSet::new();
     for number in 1..100 {
         let (held, next) = router.list_unordered(&page(1), None, position).await?;

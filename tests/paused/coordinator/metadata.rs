@@ -62,11 +62,12 @@ async fn lease_metadata_is_stored_after_one_second_or_at_once_with_a_reason() {
 async fn a_deadlock_is_broken_after_100_ms_and_only_if_its_leases_are_held() {
     for is_stale in [false, true] {
         let world = world(3).await;
-        let (a, b) =
-            (hold(&world, spec(300_000)).await, hold(&world, named("b", spec(300_000))).await);
+        let a = hold(&world, spec(300_000)).await;
+        let b = hold(&world, named("b", spec(300_000))).await;
         if is_stale {
             world.nodes.iter().for_each(|node| node.hold("b"));
         }
+
         let wait_for = |name, held: LockId| {
             let holds = vec![HeldLease {
                 lease: lease_id(held.value.as_str().as_bytes()),
@@ -81,9 +82,11 @@ async fn a_deadlock_is_broken_after_100_ms_and_only_if_its_leases_are_held() {
                 },
             )
         };
+
         let waiters = [world.start(wait_for("b", a)).await, world.start(wait_for("a", b)).await];
         assert!(ttls_after(&world, 70, "redlockd:waits:").await.is_empty());
         assert_eq!(ttls_after(&world, 30, "redlockd:waits:").await, [5_000]);
+
         sleep(Duration::from_millis(50)).await;
         assert_eq!(
             waiters.iter().filter(|waiter| waiter.is_finished()).count(),

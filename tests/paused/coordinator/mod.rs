@@ -71,7 +71,9 @@ const NODES_NOW: NodeTimestamp = NodeTimestamp { micros: 1_700_000_000_000_000 }
 impl FakeNode {
     fn new(name: &str) -> Self {
         let server = Server::new(name);
-        let (delay, asked_for_tokens_at, broken) = (Duration::ZERO, Vec::new(), Arc::default());
+        let delay = Duration::ZERO;
+        let asked_for_tokens_at = Vec::new();
+        let broken = Arc::default();
         let state = FakeNodeState { server, delay, asked_for_tokens_at, sets: 0, scans: 0, broken };
         Self(Arc::new(Mutex::new(state)))
     }
@@ -230,11 +232,13 @@ async fn world(count: usize) -> TestCluster {
     let env: Arc<dyn Env> = Arc::new(crate::PausedEnv);
     let nodes: Vec<FakeNode> = (0..count).map(|i| FakeNode::new(&format!("n{i}"))).collect();
     let fence = FakeNode::new("f");
+
     // The counter already has a token block, and the nodes have stored its end.
     fence.with(|state| state.server.put("redlockd:fence:counter", b"run f 1000 1000000000", None));
     nodes.iter().for_each(|node| {
         node.with(|state| state.server.put("redlockd:fence:ceiling", b"1000000000 f", None))
     });
+
     let link = |index, node: &FakeNode, timeout| {
         let timing = LinkConfig {
             places: MAILBOX_CAPACITY,
@@ -252,10 +256,12 @@ async fn world(count: usize) -> TestCluster {
             None,
         ))
     };
+
     let links: Vec<Arc<NodeLink>> =
         nodes.iter().enumerate().map(|(i, node)| link(i, node, 1)).collect();
     let fence_link = link(0, &fence, 10);
     let all_links = Vec::from_iter(links.iter().chain([&fence_link]).map(Arc::clone));
+
     let labels: Vec<Arc<str>> = (0..count).map(|i| format!("n{i}").into()).collect();
     let metrics = Arc::new(Registry::new().unwrap().metrics(&labels, Some(&"f".into())));
     let settings = CoordinatorSettings {
@@ -265,6 +271,7 @@ async fn world(count: usize) -> TestCluster {
         longest_line: 100,
         handover_limit: 16,
     };
+
     // The links do not track membership, so every node votes.
     let cluster = ClusterConfig {
         nodes: Vec::new(),
@@ -276,6 +283,7 @@ async fn world(count: usize) -> TestCluster {
         group: Default::default(),
     };
     let membership = SharedMembershipState::new(cluster, settings.quorum, env.now(), 0);
+
     let blocks = || TokenBlockAllocator::new(links.clone(), settings.quorum, env.clone());
     let counter = FencingCounter::Designated(CounterServerClient::new(
         fence_link,
@@ -286,6 +294,7 @@ async fn world(count: usize) -> TestCluster {
     ));
     let blocks = blocks();
     let coordinator = Coordinator::new(settings, links, counter, env.clone(), metrics.clone());
+
     // The coordinator enables the write probes. They run now, before a test delays the nodes.
     for link in all_links.iter().map(Arc::clone) {
         tokio::spawn(async move { link.run().await });
@@ -293,6 +302,7 @@ async fn world(count: usize) -> TestCluster {
     while !all_links.iter().all(|link| link.is_up()) {
         sleep(Duration::from_millis(1)).await;
     }
+
     let sessions = SessionManager::new(
         NodeGroupRouter::one(coordinator.clone()),
         AdmissionControl::new(100, 1_000, env, metrics),
@@ -520,6 +530,7 @@ async fn a_grant_without_a_token_requires_best_effort() {
 async fn attempts_that_reach_their_quorum_together_share_one_request_for_tokens() {
     let world = world(3).await;
     world.fence.set_delay(50);
+
     let attempts = (0..100).map(|i| {
         let name = LockName::new(&format!("n{i}")).unwrap();
         world.acquire(AcquireRequest { name, ..spec(10_000) })
@@ -529,11 +540,13 @@ async fn attempts_that_reach_their_quorum_together_share_one_request_for_tokens(
         .into_iter()
         .map(|grant| grant.ok().unwrap())
         .collect();
+
     let mut tokens: Vec<u64> =
         grants.iter().map(|grant| grant.token.clone().unwrap().get()).collect();
     tokens.sort_unstable();
     tokens.dedup();
     assert_eq!(tokens.len(), 100, "every grant has its own");
+
     let requests = world.fence.with(|state| state.asked_for_tokens_at.len());
     assert!(requests <= 4, "{requests} requests for 100 tokens");
 }
@@ -568,6 +581,7 @@ async fn reserving_a_token_block_reads_and_writes_a_quorum() {
     let full = |full| {
         world.nodes[..2].iter().for_each(|node| node.with(|state| state.server.set_full(full)))
     };
+
     full(true);
     let take = async || {
         let end = world.blocks.next().await?;
@@ -577,18 +591,22 @@ async fn reserving_a_token_block_reads_and_writes_a_quorum() {
     assert!(why.contains("could not be reserved: 2 of 3 lock nodes must respond"), "{why}");
     let why = world.blocks.raise(2_000_000_000, &owner).await.unwrap_err().to_string();
     assert!(why.contains("could not be raised: 2 of 3"), "{why}");
+
     full(false);
     // The block end that a single node stored meanwhile does not prevent a reservation.
     let end = take().await.unwrap().unwrap();
     assert!(end > 1_000_000_000 && end % 1_000_000 == 0, "{end}");
+
     world.set_delays(&[0, 5_000, 5_000]);
     let why = take().await.unwrap_err().to_string();
     assert!(why.contains("could not be read: 2 of 3 lock nodes must respond"), "{why}");
+
     sleep(Duration::from_secs(30)).await;
     world.set_delays(&[0, 0, 5_000]);
     // Wait until the proxy uses the previously unresponsive node again.
     sleep(Duration::from_secs(5)).await;
     assert_eq!(take().await.unwrap(), Some(end + 1_000_000));
+
     let stored = world.nodes[..2].iter().all(|node| {
         let keys = node.with(|state| state.server.keys(NODES_NOW));
         let text = keys
@@ -618,7 +636,9 @@ impl QueuedWaiters {
         let done: Arc<Mutex<WaiterResults>> = Arc::default();
         let mut tasks = Vec::new();
         for number in 0..count {
-            let (coordinator, done, spec) = (world.coordinator.clone(), done.clone(), waiting());
+            let coordinator = world.coordinator.clone();
+            let done = done.clone();
+            let spec = waiting();
             tasks.push(tokio::spawn(async move {
                 let outcome = coordinator.acquire_lock(spec).await;
                 done.lock().unwrap().push((number, outcome));
@@ -667,6 +687,7 @@ async fn waiters_are_granted_in_order_right_after_each_release() {
     world.fence.set_delay(1);
     let held = world.acquire(spec(300_000)).await.ok().unwrap();
     let queue = QueuedWaiters::of(&world, 12).await;
+
     let mut released = Instant::now();
     drop(held);
     for turn in 0..12 {
@@ -685,6 +706,7 @@ async fn waiters_are_granted_in_order_right_after_each_release() {
         released = Instant::now();
         drop(grant);
     }
+
     assert_eq!(queue.order(), (0..12).collect::<Vec<_>>());
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
 }
@@ -695,6 +717,7 @@ async fn cancelled_waiters_leave_the_queue_and_are_skipped() {
     let held = world.acquire(spec(300_000)).await.ok().unwrap();
     let queue = QueuedWaiters::of(&world, 6).await;
     let name = waiting().name;
+
     // Cancel the first waiter, one in the middle, and the last.
     for (gone, left) in [(0, 5), (3, 4), (5, 3)] {
         queue.tasks[gone].abort();
@@ -702,6 +725,7 @@ async fn cancelled_waiters_leave_the_queue_and_are_skipped() {
             sleep(Duration::from_millis(1)).await;
         }
     }
+
     drop(held);
     for _ in 0..3 {
         let grant = loop {
@@ -712,6 +736,7 @@ async fn cancelled_waiters_leave_the_queue_and_are_skipped() {
         };
         drop(grant);
     }
+
     assert_eq!(queue.order(), [1, 2, 4]);
     assert_eq!(world.coordinator.waiters(&name), 0);
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
@@ -817,13 +842,16 @@ async fn a_release_hands_the_lock_to_the_next_waiter_in_one_round_trip() {
     let queue = QueuedWaiters::of(&world, 2).await;
     world.set_delays(&[10, 20, 30]);
     world.fence.set_delay(15);
-    let (start, sets) = (Instant::now(), world.nodes[0].with(|state| state.sets));
+
+    let start = Instant::now();
+    let sets = world.nodes[0].with(|state| state.sets);
     let released = world.coordinator.release(&held).await.unwrap();
     assert_eq!(
         (released, ms_since(start)),
         (ReleaseOutcome::Released, 30),
         "the release waits for the last node"
     );
+
     let grant = next_grant(&queue, 1).await;
     assert!(
         (35..=36).contains(&ms_since(start)),
@@ -831,18 +859,21 @@ async fn a_release_hands_the_lock_to_the_next_waiter_in_one_round_trip() {
         ms_since(start)
     );
     assert!(grant.token.clone().unwrap() > held.token.unwrap());
+
     // The validity is the waiter's TTL, measured from the start of the handover.
     let (validity, _) = grant.answer().unwrap();
     assert!(validity.as_millis() <= 300_000 - 35 - 602, "{validity:?}");
     assert_eq!(world.nodes[0].with(|state| state.sets), sets, "nobody asked the nodes for it");
     sleep(Duration::from_millis(50)).await;
     assert!((0..3).all(|node| !world.nodes[node].is_empty()));
+
     // The second waiter also gets the lock through a handover.
     let second = grant.lock_id();
     grant.delivered();
     world.coordinator.release(&second).await.unwrap();
     let last = next_grant(&queue, 2).await;
     assert!(last.token.clone().unwrap() > second.token.unwrap());
+
     drop(last);
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
 }
@@ -856,14 +887,18 @@ async fn a_waiter_with_an_attempt_in_flight_retries_right_after_the_release() {
     let queue = QueuedWaiters::of(&world, 2).await;
     sleep(Duration::from_millis(100)).await;
     world.set_delays(&[10, 10, 10]);
+
     let sets = || world.nodes.iter().map(|node| node.with(|state| state.sets)).sum::<usize>();
     let before_poll = sets();
     while sets() == before_poll {
         sleep(Duration::from_millis(1)).await;
     }
-    let (start, before_release) = (Instant::now(), sets());
+
+    let start = Instant::now();
+    let before_release = sets();
     assert_eq!(world.coordinator.release(&held).await, Ok(ReleaseOutcome::Released));
     let grant = next_grant(&queue, 1).await;
+
     assert_eq!(queue.order(), [0]);
     assert!(sets() >= before_release + 2, "the waiter makes its own attempt");
     assert!(
@@ -958,6 +993,7 @@ async fn the_handover_limit_applies_to_two_alternating_clients() {
 async fn check_forty_grants(world: &TestCluster, others_wait: bool) {
     let mut held = hold(world, spec(300_000)).await;
     let queue = QueuedWaiters::of(world, 40).await;
+
     let mut released = 0;
     for turn in 1..=40 {
         let start = Instant::now();
@@ -966,12 +1002,14 @@ async fn check_forty_grants(world: &TestCluster, others_wait: bool) {
         let grant = next_grant(&queue, turn).await;
         let paused = start.elapsed() >= Duration::from_millis(9);
         assert_eq!(paused, free && others_wait, "{:?}", start.elapsed());
+
         held = grant.lock_id();
         grant.delivered();
         // Give the next waiter time to make an unsuccessful attempt.
         sleep(Duration::from_millis(50)).await;
         released += u32::from(free);
     }
+
     assert_eq!(released, 2, "every seventeenth");
     assert_eq!(queue.order(), (0..40).collect::<Vec<_>>());
 }
@@ -983,6 +1021,7 @@ async fn a_handover_token_exceeds_all_tokens_issued_before_its_quorum() {
     let world = world(3).await;
     let held = hold(&world, spec(300_000)).await;
     let queue = QueuedWaiters::of(&world, 1).await;
+
     // The lease was released through another proxy. Another client now holds the lock on the second
     // node and on the third, which is busy.
     world.nodes[1].hold("a");
@@ -993,21 +1032,26 @@ async fn a_handover_token_exceeds_all_tokens_issued_before_its_quorum() {
         async move { drop(coordinator.get(&LockName::new("x").unwrap()).await) }
     });
     sleep(Duration::from_millis(5)).await;
+
     let release = tokio::spawn({
-        let (coordinator, held) = (world.coordinator.clone(), held.clone());
+        let coordinator = world.coordinator.clone();
+        let held = held.clone();
         async move { drop(coordinator.release(&held).await) }
     });
     sleep(Duration::from_millis(50)).await;
+
     // The other client takes its token.
     let theirs = world
         .acquire(AcquireRequest { name: LockName::new("b").unwrap(), ..spec(300_000) })
         .await
         .ok()
         .unwrap();
+
     // The other client releases the third node, and the delayed `SET` arrives there.
     world.nodes[2].with(|state| state.server.put("lock:a", held.value.as_str().as_bytes(), None));
     let ours = next_grant(&queue, 1).await;
     assert!(ours.token.clone().unwrap() > theirs.token.clone().unwrap());
+
     for task in [busy, release] {
         task.await.unwrap();
     }
@@ -1021,6 +1065,7 @@ async fn a_waiter_contacts_one_node_before_the_others() {
     let world = world(3).await;
     world.nodes.iter().for_each(|node| node.hold("a"));
     let queue = QueuedWaiters::of(&world, 1).await;
+
     let sets = || world.nodes.iter().map(|node| node.with(|state| state.sets)).collect::<Vec<_>>();
     let mut seen = vec![sets()];
     while seen.len() < 7 {
@@ -1029,6 +1074,7 @@ async fn a_waiter_contacts_one_node_before_the_others() {
             seen.push(sets());
         }
     }
+
     let tries: Vec<Vec<usize>> = seen
         .windows(2)
         .map(|pair| (0..3).filter(|node| pair[1][*node] > pair[0][*node]).collect())
@@ -1038,6 +1084,7 @@ async fn a_waiter_contacts_one_node_before_the_others() {
         tries[..6],
         [vec![first], vec![first], vec![0, 1, 2], vec![first], vec![first], vec![0, 1, 2]]
     );
+
     // Free the lock on all nodes except the one that is contacted first.
     (0..3).filter(|node| *node != first).for_each(|node| world.nodes[node].delete_lock("a"));
     let start = Instant::now();

@@ -74,10 +74,12 @@ async fn a_failed_counter_raise_grants_only_with_best_effort() {
             ..multi_key_spec(&["a", "b"])
         };
         let (blocker, waiter) = blocked_on_b(&world, request).await;
+
         advance_block(&world);
         // A full server still renews `a`, but cannot store the ceiling.
         world.nodes[0].with(|state| state.server.set_full(true));
         world.coordinator.release(&blocker).await.unwrap();
+
         match waiter.await.unwrap() {
             Ok(grant) => assert!(!token_required && grant.token.is_err(), "{:?}", grant.token),
             Err(failure) => assert!(
@@ -99,14 +101,18 @@ async fn retained_keys_keep_their_values_and_retaken_keys_get_new_ones() {
             ..multi_key_spec(&["a", "b", "c"])
         })
         .await;
+
     let value = |key| world.nodes[0].stored(key).pop().map(|(value, _)| value);
     while value("lock:c").is_none() {
         assert!(!waiter.is_finished());
         sleep(Duration::from_millis(1)).await;
     }
-    let (first_a, first_c) = (value("lock:a").unwrap(), value("lock:c").unwrap());
+    let first_a = value("lock:a").unwrap();
+    let first_c = value("lock:c").unwrap();
+
     sleep(Duration::from_millis(100)).await;
     assert_eq!(value("lock:c"), None);
+
     world.coordinator.release(&blocker).await.unwrap();
     let _grant = waiter.await.unwrap().unwrap();
     assert_eq!(value("lock:a").unwrap(), first_a);

@@ -23,8 +23,8 @@ fn spawn_burst(
     wait: Duration,
 ) -> Vec<JoinHandle<Result<Grant, AcquireError>>> {
     let caller = |number| {
-        let (coordinator, name) =
-            (world.coordinator.clone(), LockName::new(&format!("crowd/{number}")).unwrap());
+        let coordinator = world.coordinator.clone();
+        let name = LockName::new(&format!("crowd/{number}")).unwrap();
         tokio::spawn(async move {
             coordinator.acquire_lock(AcquireRequest { name, wait, ..spec(1_000) }).await
         })

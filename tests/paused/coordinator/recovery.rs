@@ -50,7 +50,8 @@ struct Cluster {
 
 impl Cluster {
     fn new(config: ClusterConfig, records: [&str; 3]) -> Self {
-        let (records, clocks_ms) = (records.map(str::to_owned), [NODES_NOW.as_millis(); 3]);
+        let records = records.map(str::to_owned);
+        let clocks_ms = [NODES_NOW.as_millis(); 3];
         let mut cluster =
             Self { members: connect(config, 0), records, clocks_ms, now: Duration::ZERO };
         cluster.advance(0);
@@ -61,6 +62,7 @@ impl Cluster {
     fn advance(&mut self, ms: u64) -> Option<RecoveryAction> {
         self.now += Duration::from_millis(ms);
         self.clocks_ms = self.clocks_ms.map(|clock| clock + ms);
+
         for node in (0..3).cycle().take(15) {
             let sample = ClockSample {
                 sent: self.now,
@@ -73,6 +75,7 @@ impl Cluster {
                 self.records[node] = change.new.to_string();
             }
         }
+
         self.members
             .recovering_nodes(self.now)
             .into_iter()
@@ -147,7 +150,8 @@ fn a_proxy_that_cannot_resync_leaves_the_recovery_to_the_slowest_one_that_can() 
 fn the_rejoin_delay_of_a_superseded_server_doubles_up_to_five_minutes() {
     let mut cluster = Cluster::new(config(), [HEALTHY; 3]);
     for delay_s in [5, 10, 20, 40, 80, 160, 300, 300] {
-        let (id, mut peer) = (cluster.record(0).id, cluster.record(1));
+        let id = cluster.record(0).id;
+        let mut peer = cluster.record(1);
         peer.seats[0] = IncarnationId::after(id, 0, 1);
         cluster.records[1] = peer.to_string();
         cluster.advance(0);
@@ -171,9 +175,11 @@ fn only_a_new_default_group_stores_the_first_routing_table() {
         };
         let mut cluster =
             Cluster::new(ClusterConfig { bootstrap: true, group, ..config() }, [""; 3]);
+
         (0..3).for_each(|node| cluster.members.on_node_counters(node, true));
         cluster.members.on_counter(true);
         assert_eq!(cluster.advance(0), Some(RecoveryAction::Nothing));
+
         let admission = cluster
             .members
             .admission_change(0, &cluster.record(0).joining.unwrap().mark, None)

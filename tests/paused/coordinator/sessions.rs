@@ -151,10 +151,12 @@ async fn waiting_acquires_do_not_block_other_session_messages() {
             None,
         ));
     }
+
     for _ in 0..100 {
         sleep(Duration::from_millis(150)).await;
         client.send(ClientRequest::KeepAlive);
     }
+
     client.send(ClientRequest::Release(lease, Duration::ZERO));
     loop {
         match client.next().await.unwrap().what {
@@ -173,18 +175,21 @@ async fn waiting_acquires_do_not_block_other_session_messages() {
 #[ignore = "slow"]
 async fn a_lease_granted_after_a_long_wait_is_renewed_immediately() {
     let world = world(3).await;
-    let (mut holder, mut waiter) = (Client::of(&world), Client::of(&world));
+    let mut holder = Client::of(&world);
+    let mut waiter = Client::of(&world);
     let lease = holder.take(10_000).await;
     let wanted = waiter.send(ClientRequest::Acquire(
         AcquireRequest { wait: Duration::from_secs(3_000), ..spec(10_000) }.into(),
         None,
     ));
+
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(2_400) {
         sleep(Duration::from_millis(1_500)).await;
         holder.send(ClientRequest::KeepAlive);
         waiter.send(ClientRequest::KeepAlive);
     }
+
     holder.send(ClientRequest::Release(lease, Duration::ZERO));
     let response = waiter.next().await.unwrap();
     let granted = Instant::now();
@@ -193,6 +198,7 @@ async fn a_lease_granted_after_a_long_wait_is_renewed_immediately() {
         view.lease == wanted && (5_000..5_200).contains(&view.validity.unwrap().as_millis()),
         "{view:?}"
     );
+
     let response = waiter.next().await.unwrap();
     assert!(
         matches!(response.what, SessionEvent::Renewed(_, left) if left.as_millis() > 9_000),
@@ -216,6 +222,7 @@ async fn closing_a_session_releases_any_number_of_leases() {
         let SessionEvent::Opened { session_id, .. } = client.next().await.unwrap().what else {
             panic!()
         };
+
         for number in 0..LEASES {
             client.take_named(&format!("n{number}"), 300_000).await;
         }
@@ -223,6 +230,7 @@ async fn closing_a_session_releases_any_number_of_leases() {
             client = Client { seq: client.seq, ..Client::of(&world) };
             client.send(ClientRequest::Open(SessionOptions { session_id, ..options }));
         }
+
         client.send(ClientRequest::Close);
         let mut released = 0;
         while let Some(response) = client.next().await {
@@ -232,6 +240,7 @@ async fn closing_a_session_releases_any_number_of_leases() {
                 what => panic!("{what:?}"),
             }
         }
+
         assert_eq!(released, LEASES, "{comes_back}");
         assert_eq!(world.leftovers().await, Vec::<usize>::new());
     }
@@ -249,14 +258,17 @@ async fn closing_many_sessions_does_not_delay_an_acquire() {
             client.take_named(&format!("{which}/{number}"), 300_000).await;
         }
     }
+
     world.set_delays(&[10]);
     for client in &mut clients {
         client.send(ClientRequest::Close);
     }
     sleep(Duration::from_millis(1)).await;
+
     let start = Instant::now();
     drop(hold(&world, spec(10_000)).await);
     assert!(ms_since(start) <= 30, "after {} ms", ms_since(start));
+
     for client in &mut clients {
         let mut released = 0;
         while let Some(response) = client.next().await {
@@ -282,13 +294,16 @@ async fn a_resumed_session_lists_its_leases_in_pages() {
         panic!()
     };
     assert!(leases.is_empty());
+
     let mut held = Vec::new();
     for number in 0..2 * MAX_LEASES_PER_MESSAGE + 5 {
         held.push(client.take_named(&format!("n{number}"), 300_000).await);
     }
+
     let mut back = Client { seq: client.seq, ..Client::of(&world) };
     drop(client);
     back.send(ClientRequest::Open(SessionOptions { session_id, ..options }));
+
     let mut parts = Vec::new();
     loop {
         let SessionEvent::Opened { resumed: true, leases, more, .. } =
@@ -301,6 +316,7 @@ async fn a_resumed_session_lists_its_leases_in_pages() {
             break;
         }
     }
+
     assert_eq!(
         parts.iter().map(Vec::len).collect::<Vec<_>>(),
         [MAX_LEASES_PER_MESSAGE, MAX_LEASES_PER_MESSAGE, 5]
@@ -341,6 +357,7 @@ async fn a_due_renewal_is_joined_by_up_to_512_that_are_nearly_due() {
             client.take_named(&format!("{at_ms}/{number}"), 3_000).await;
         }
     }
+
     until_ms(start, 900).await;
     client.send(ClientRequest::KeepAlive);
     let mut renewals = std::collections::BTreeMap::new();
@@ -349,5 +366,6 @@ async fn a_due_renewal_is_joined_by_up_to_512_that_are_nearly_due() {
         assert!(matches!(response.what, SessionEvent::Renewed(..)), "{response:?}");
         *renewals.entry(ms_since(start) / 100 * 100).or_insert(0) += 1;
     }
+
     assert_eq!(Vec::from_iter(renewals), [(1_000, 513), (1_100, 88), (1_400, 1)]);
 }

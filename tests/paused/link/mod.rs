@@ -298,7 +298,8 @@ impl LinkFixture {
             open: AtomicUsize::default(),
             closers: Mutex::default(),
         }));
-        let (node, env) = (Box::new(server.clone()), Arc::new(crate::PausedEnv));
+        let node = Box::new(server.clone());
+        let env = Arc::new(crate::PausedEnv);
         let address = format!("n{index}").into();
         let link = NodeLink::new(index, address, node, timing(), env, Box::new(NoopObserver), seat);
         Self { link: Arc::new(link), server, calls }
@@ -441,6 +442,7 @@ async fn an_unresponsive_connection_is_replaced_and_only_releases_are_resent() {
     assert_eq!(call.ops, [release(8), set(1)], "releases first");
     let queued_release = fixture.post(release(1));
     let queued = fixture.post(set(2));
+
     // After the `replace` timeout, a new connection carries the releases and nothing else.
     let second = fixture.call().await;
     assert!(call.answer.is_closed());
@@ -451,6 +453,7 @@ async fn an_unresponsive_connection_is_replaced_and_only_releases_are_resent() {
         "in-flight releases are resent before queued ones"
     );
     assert_eq!(fixture.server.open(), 1, "the old connection is closed");
+
     let kinds: Vec<bool> = lost
         .replies()
         .iter()
@@ -458,6 +461,7 @@ async fn an_unresponsive_connection_is_replaced_and_only_releases_are_resent() {
         .collect();
     assert_eq!(kinds, [true, true], "a time-out, then the loss: {:?}", lost.replies());
     assert_eq!(queued.only_unknown(), (NodeErrorKind::Silent, false));
+
     second.answer(vec![Reply::Absent, Reply::Yes]);
     settle().await;
     assert_eq!(lost_release.replies().last(), Some(&Reply::Absent));
@@ -474,17 +478,21 @@ async fn sets_are_not_resent_after_a_connection_breaks() {
     let call = fixture.call().await;
     let queued = fixture.post(set(2));
     let waiting = fixture.post(release(1));
+
     // The next connection reaches a restarted server.
     fixture.server.set_probes([probe("second")]);
     fixture.server.break_connection();
+
     let next = fixture.call().await;
     assert_eq!((next.connection, &next.ops[..]), (2, &[release(1)][..]));
     assert!(matches!(lost.only_unknown(), (NodeErrorKind::ConnectionLost(_), true)));
     assert!(matches!(queued.only_unknown(), (NodeErrorKind::Down(_), false)));
     assert_eq!(fixture.link.status().restarts, 1);
+
     next.all_yes();
     settle().await;
     assert_eq!(waiting.replies().last(), Some(&Reply::Yes));
+
     drop(call);
     fixture.no_call().await;
     assert!(fixture.link.is_idle());
@@ -522,6 +530,7 @@ async fn a_call_uses_several_round_trips_only_if_there_is_time() {
         },
         _ => unreachable!(),
     };
+
     // Each entry has an operation, its latency and the expected round-trip limit.
     let calls = [
         (set(1), CALL_TIMEOUT / 3 + ms(1), BatchRoundTripLimit::OneRoundTrip),
@@ -532,6 +541,7 @@ async fn a_call_uses_several_round_trips_only_if_there_is_time() {
         (short(5), ms(1), BatchRoundTripLimit::RoundTrips),
         (release(6), ms(0), BatchRoundTripLimit::RoundTrips),
     ];
+
     for (op, takes, course) in calls {
         fixture.post(op.clone());
         let call = fixture.call().await;
@@ -545,17 +555,21 @@ async fn a_call_uses_several_round_trips_only_if_there_is_time() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_call_has_an_unknown_result_and_keeps_its_connection_and_releases() {
     let mut fixture = LinkFixture::up().await;
-    let (first, second) = (fixture.post(set(1)), fixture.post(set(2)));
+    let first = fixture.post(set(1));
+    let second = fixture.post(set(2));
     fixture.post(release(9));
+
     let refused = || Err(ConnectionError::Server("BUSY".into()));
     fixture.call().await.end(refused());
     let trial = fixture.call().await;
     assert_eq!(trial.ops, []);
     trial.end(refused());
     settle().await;
+
     for caller in [first, second] {
         assert_eq!(caller.only_unknown(), (NodeErrorKind::ServerError("BUSY".into()), true));
     }
+
     // The link sends only empty trial calls until the script works. Callers receive the error.
     for _ in 0..3 {
         let meanwhile = fixture.post(set(3));
@@ -565,6 +579,7 @@ async fn a_failed_call_has_an_unknown_result_and_keeps_its_connection_and_releas
         trial.end(refused());
         settle().await;
     }
+
     fixture.call().await.all_yes();
     let call = fixture.call().await;
     assert_eq!(
@@ -583,6 +598,7 @@ async fn an_error_for_one_key_does_not_block_other_operations() {
     let mut fixture = LinkFixture::up().await;
     fixture.post(release(1));
     fixture.post(release(2));
+
     let refused = || Err(ConnectionError::Server("NOPERM".into()));
     fixture.call().await.end(refused());
     fixture.call().await.all_yes();
@@ -592,6 +608,7 @@ async fn an_error_for_one_key_does_not_block_other_operations() {
         [release(1), release(2)],
         "nearly always it was something else, and is over"
     );
+
     both.end(refused());
     let first = fixture.call().await;
     assert_eq!(first.ops, [release(1)]);
@@ -599,6 +616,7 @@ async fn an_error_for_one_key_does_not_block_other_operations() {
     let second = fixture.call().await;
     assert_eq!(second.ops, [release(2)]);
     second.all_yes();
+
     settle().await;
     assert!(fixture.link.is_up());
     fixture.post(set(3));
@@ -626,16 +644,19 @@ async fn a_replica_or_loading_server_gets_no_operations_until_it_is_usable() {
     let mut fixture = LinkFixture::new();
     let before = fixture.post(set(1));
     assert!(matches!(before.only_unknown(), (NodeErrorKind::Down(_), false)), "not connected yet");
+
     let waiting = fixture.post(release(1));
     let replica = ServerInfo { role: "slave".into(), ..probe("first") };
     let loading = ServerInfo { loading: true, ..probe("first") };
     fixture.server.set_probes([replica.clone(), replica, loading, probe("first")]);
+
     fixture.run();
     settle().await;
     assert!(matches!(fixture.link.status().reach, Reachability::Unfit(_)));
     let refused = fixture.post(set(2));
     assert!(matches!(refused.only_unknown(), (NodeErrorKind::Unfit(_), false)));
     fixture.no_call().await;
+
     let call = fixture.call().await;
     assert_eq!((call.connection, &call.ops[..]), (4, &[release(1)][..]));
     assert_eq!(fixture.server.open(), 1, "the unfit ones' connections are closed");
@@ -658,14 +679,17 @@ async fn one_server_under_two_names_votes_once() {
     let membership = SharedMembershipState::new(cluster, Quorum::of(2).unwrap(), Instant::now(), 0);
     let [first, second] =
         [0, 1].map(|index| LinkFixture::at(index, Some(MembershipHandle::new(&membership, index))));
+
     first.run();
     settle().await;
     second.run();
     settle().await;
+
     let Reachability::Unfit(why) = second.link.status().reach else {
         panic!("{:?}", second.link.status())
     };
     assert!(why.contains("n0"), "{why}");
+
     // Once the first name resolves to a different server, the second node may vote.
     first.server.set_probes([probe("other")]);
     first.server.break_connection();
@@ -691,14 +715,17 @@ async fn a_node_recovers_when_its_third_late_reply_is_an_error() {
         }
         settle().await;
     }
+
     let trial = fixture.call().await;
     assert_eq!(trial.ops, [], "whether it answers at all");
     trial.answer(vec![]);
     settle().await;
     assert_eq!(fixture.link.status().reach, Reachability::Suspended);
+
     fixture.call().await.answer(vec![]);
     settle().await;
     assert_eq!(fixture.link.status().reach, Reachability::Up);
+
     fixture.post(set(4));
     assert_eq!(fixture.call().await.ops, [set(4)]);
 }
@@ -717,10 +744,12 @@ async fn a_node_that_times_out_three_times_in_a_row_is_sent_probes_only() {
         call.all_yes();
         settle().await;
     }
+
     assert_eq!(fixture.link.status().reach, Reachability::Suspended);
     let refused = fixture.post(set(4));
     assert_eq!(refused.only_unknown(), (NodeErrorKind::Suspended, false), "at once");
     let waiting = fixture.post(release(1));
+
     for _ in 0..3 {
         let probe = fixture.call().await;
         assert_eq!(probe.ops, []);
@@ -729,11 +758,13 @@ async fn a_node_that_times_out_three_times_in_a_row_is_sent_probes_only() {
         settle().await;
         assert_eq!(fixture.link.status().reach, Reachability::Suspended, "that was too late");
     }
+
     fixture.call().await.answer(vec![]);
     let call = fixture.call().await;
     assert_eq!(call.ops, [release(1)]);
     call.all_yes();
     settle().await;
+
     assert_eq!(waiting.replies().last(), Some(&Reply::Yes));
     assert_eq!(fixture.link.status().reach, Reachability::Up);
     assert_eq!(fixture.server.connects(), 1);
@@ -763,6 +794,7 @@ async fn renewals_count_only_on_voting_nodes() {
             "redlockd/1 run_id=first{state} max_ttl_ms={ttl} counter=designated listed_ms=0 nodes={nodes}"
         )
     };
+
     let cases = [
         (record("", 300_000, "n0,n1,n2"), true),
         // A resync may have given this node a shorter expiry.
@@ -770,6 +802,7 @@ async fn renewals_count_only_on_voting_nodes() {
         (record("", 10_000, "n0,n1,n2"), false),
         (record("", 300_000, "n0,x,y"), false),
     ];
+
     for (record, counts) in cases {
         let cluster = ClusterConfig {
             nodes: ["n0", "n1", "n2"].map(Arc::from).to_vec(),
@@ -783,11 +816,13 @@ async fn renewals_count_only_on_voting_nodes() {
         let membership =
             SharedMembershipState::new(cluster, Quorum::of(3).unwrap(), Instant::now(), 0);
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
+
         fixture.run();
         settle().await;
         let look = fixture.call().await;
         look.all_absent(&record);
         settle().await;
+
         let ttl = Ttl::from_millis(300_000, Ttl::LONGEST).unwrap();
         let renewal = fixture.post(Operation::Renew { key: "lock:1".into(), value: value(1), ttl });
         let adoption = fixture.post(Operation::Adopt {
@@ -796,6 +831,7 @@ async fn renewals_count_only_on_voting_nodes() {
             new: value(3),
             ttl,
         });
+
         loop {
             let call = fixture.call().await;
             let answer = |op: &Operation| match op {
@@ -812,6 +848,7 @@ async fn renewals_count_only_on_voting_nodes() {
                 break;
             }
         }
+
         for caller in [renewal, adoption] {
             match (&caller.replies()[..], counts) {
                 ([Reply::Held { left_ms: 300_000 }], true) => {}
@@ -853,7 +890,8 @@ async fn a_withdrawn_operation_is_never_sent() {
     let mut fixture = LinkFixture::up().await;
     fixture.post(set(1));
     let call = fixture.call().await;
-    let (kept, dropped) = (fixture.post(set(2)), fixture.post(set(3)));
+    let kept = fixture.post(set(2));
+    let dropped = fixture.post(set(3));
     dropped.withdrawn.store(true, Ordering::Relaxed);
     call.all_yes();
     let call = fixture.call().await;
@@ -875,6 +913,7 @@ async fn an_operation_behind_many_withdrawn_ones_is_sent() {
             fixture.post(set(100 + number)).withdrawn.store(true, Ordering::Relaxed);
         }
         let behind = fixture.post(release(1));
+
         call.all_yes();
         settle().await;
         let next = fixture
@@ -882,6 +921,7 @@ async fn an_operation_behind_many_withdrawn_ones_is_sent() {
             .try_recv()
             .unwrap_or_else(|_| panic!("nothing is sent after {batches} batches taken back"));
         assert_eq!(next.ops, [release(1)]);
+
         next.all_yes();
         settle().await;
         assert_eq!(behind.replies(), [Reply::Yes]);
@@ -894,18 +934,21 @@ fn a_mailbox_regains_all_reserved_capacity() {
     let now = Instant::now();
     mailbox.set_reach(Reachability::Up, now);
     let caller = ReplyRecorder::new();
+
     let places: Vec<_> =
         (0..10).map(|number| mailbox.submit_acquire(set(number), caller.clone(), now)).collect();
     assert_eq!(places.iter().flatten().count(), 4, "two places each");
     let full =
         Reply::Unknown(NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false });
     assert_eq!(caller.replies(), vec![full; 6]);
+
     for (number, place) in
         places.into_iter().enumerate().filter_map(|(number, place)| Some((number, place?)))
     {
         mailbox.submit_reserved(place, release(number as u128), caller.clone(), now);
     }
     assert_eq!(mailbox.len(), 8);
+
     mailbox.set_reach(Reachability::Down("gone".into()), now + Duration::from_secs(301));
     assert!(mailbox.is_idle());
 }
@@ -951,6 +994,7 @@ async fn an_unsent_handover_becomes_a_release() {
     let mut fixture = LinkFixture::up().await;
     fixture.post(set(1));
     let call = fixture.call().await;
+
     // One waits behind a call that becomes overdue, one is posted after that, one to a connection
     // that breaks.
     let handovers: Vec<Arc<HandoverRecorder>> = (0..3).map(|_| Arc::default()).collect();
@@ -964,6 +1008,7 @@ async fn an_unsent_handover_becomes_a_release() {
             "no vote, at once"
         );
     }
+
     call.all_yes();
     let call = fixture.call().await;
     assert_eq!(call.ops, [hand_over(2, 12), hand_over(3, 13)].map(|op| op.release_of().unwrap()));
@@ -973,9 +1018,11 @@ async fn an_unsent_handover_becomes_a_release() {
         assert_eq!(handover.releaser.replies(), [Reply::Yes]);
         assert_eq!(handover.waiter.replies().len(), 1);
     }
+
     let connection = fixture.server.connects();
     fixture.link.submit_acquire(hand_over(4, 14), handovers[2].clone(), Instant::now());
     assert_eq!(fixture.call().await.ops, [hand_over(4, 14)]);
+
     fixture.server.break_connection();
     let call = fixture.call().await;
     assert_eq!(
@@ -984,6 +1031,7 @@ async fn an_unsent_handover_becomes_a_release() {
         "never sent twice"
     );
     assert!(matches!(handovers[2].waiter.only_unknown(), (NodeErrorKind::ConnectionLost(_), true)));
+
     call.all_yes();
     settle().await;
     assert_eq!(handovers[2].releaser.replies().last(), Some(&Reply::Yes));
@@ -1035,18 +1083,22 @@ async fn a_vote_needs_a_correct_clock_in_every_round_trip() {
     for (earlier, votes) in [(42, true), (42 + 5_000_000, false)] {
         let membership = single_node_membership();
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
+
         fixture.run();
         settle().await;
         fixture.call().await.all_absent(record);
         settle().await;
+
         let announcement = fixture.call().await;
         assert!(announcement.ops.iter().any(|op| &**op.key() == "redlockd:in-use:nodes"));
         let replies = vec![Reply::Yes; announcement.ops.len()];
         announcement.answer_with_record(record, replies);
         settle().await;
+
         let caller = fixture.post(set(1));
         let call = fixture.call().await;
         assert_eq!(call.ops[0], set(1));
+
         let mut replies = vec![Reply::Absent; call.ops.len()];
         replies[0] = Reply::Yes;
         let [time, earlier] = [42, earlier].map(|micros| NodeTimestamp { micros });
@@ -1058,6 +1110,7 @@ async fn a_vote_needs_a_correct_clock_in_every_round_trip() {
             replies,
         }));
         settle().await;
+
         assert_eq!(caller.replies() == [Reply::Yes], votes, "{:?}", caller.replies());
         assert_eq!(fixture.link.status().votes_lost, u64::from(!votes));
     }
@@ -1076,6 +1129,7 @@ async fn a_handover_on_a_recovering_node_is_not_a_vote() {
         settle().await;
         fixture.call().await.all_absent(&record);
         settle().await;
+
         let handover: Arc<HandoverRecorder> = Arc::default();
         fixture.link.submit_acquire(hand_over(1, 2), handover.clone(), Instant::now());
         // Skip any earlier calls that update the membership record.
@@ -1086,11 +1140,13 @@ async fn a_handover_on_a_recovering_node_is_not_a_vote() {
                 None => call.all_absent(&record),
             }
         };
+
         let handed = Reply::HandedOver { released: true, number: None, no_vote: None };
         let mut replies = vec![Reply::Absent; call.ops.len()];
         replies[at] = handed.clone();
         call.answer_with_record(&record, replies);
         settle().await;
+
         match &handover.waiter.replies()[..] {
             [reply] if *reply == handed => assert!(votes),
             [Reply::HandedOver { released: true, no_vote: Some(_), .. }] => {

@@ -69,8 +69,8 @@ async fn batches_do_not_overlap_for_a_nearby_server_or_an_unsuitable_connection(
 #[tokio::test(start_paused = true)]
 async fn a_batch_waits_for_the_call_that_uses_one_of_its_keys() {
     let mut fixture = distant().await;
-    let ((_, first), (_, _second)) =
-        (fixture.send_now(set(1)).await, fixture.send_now(set(2)).await);
+    let (_, first) = fixture.send_now(set(1)).await;
+    let (_, _second) = fixture.send_now(set(2)).await;
     fixture.post(set(3));
     fixture.post(release(1));
     sleep(ROUND_TRIP).await;
@@ -92,8 +92,9 @@ async fn a_tombstone_overlaps_with_acquires_but_not_with_a_repair() {
         ms: 1_000,
         packed_keys: "6:lock:1".into(),
     };
-    let ((_, acquire), (_, tombstone)) =
-        (fixture.send_now(set(1)).await, fixture.send_now(tombstone).await);
+    let (_, acquire) = fixture.send_now(set(1)).await;
+    let (_, tombstone) = fixture.send_now(tombstone).await;
+
     acquire.all_yes();
     fixture.post(Operation::Repair {
         key: "lock:1".into(),
@@ -101,6 +102,7 @@ async fn a_tombstone_overlaps_with_acquires_but_not_with_a_repair() {
         ends_at: NodeTimestamp { micros: 1 },
     });
     fixture.no_call().await;
+
     tombstone.all_yes();
     assert!(matches!(fixture.call().await.ops[..], [Operation::Repair { .. }]));
 }
@@ -130,9 +132,11 @@ async fn no_reply_counts_after_a_call_has_closed_the_connection() {
     }
     let (callers, calls): (Vec<_>, Vec<_>) = sent.into_iter().unzip();
     let mut calls = calls.into_iter();
+
     calls.next().unwrap().end(Err(ConnectionError::Closed("failover".into())));
     calls.for_each(PendingCall::all_yes);
     settle().await;
+
     for caller in &callers {
         let lost = NodeError {
             kind: NodeErrorKind::ConnectionLost("failover".into()),
@@ -141,6 +145,7 @@ async fn no_reply_counts_after_a_call_has_closed_the_connection() {
         assert_eq!(caller.replies()[0], Reply::Unknown(lost));
         assert!(!caller.replies().contains(&Reply::Yes));
     }
+
     let resent = fixture.call().await;
     assert_eq!((resent.connection, resent.ops), (2, vec![release(1), release(3)]));
 }
@@ -148,8 +153,8 @@ async fn no_reply_counts_after_a_call_has_closed_the_connection() {
 #[tokio::test(start_paused = true)]
 async fn the_releases_of_a_rejected_call_are_retried_before_anything_new_is_sent() {
     let mut fixture = distant().await;
-    let ((_, first), (second, second_call)) =
-        (fixture.send_now(release(1)).await, fixture.send_now(set(2)).await);
+    let (_, first) = fixture.send_now(release(1)).await;
+    let (second, second_call) = fixture.send_now(set(2)).await;
     first.end(Err(ConnectionError::Server("ERR killed".into())));
     settle().await;
     fixture.post(set(1));

@@ -97,6 +97,7 @@ impl ServerModel {
                     );
                 }
             }
+
             assert!(
                 self.pending.as_ref().is_none_or(|old| old.answer.is_closed()),
                 "two calls at a time"
@@ -173,6 +174,7 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut fixture = LinkFixture::up().await;
     let mut world = ServerModel::default();
+
     for number in 0..rng.random_range(20..150) {
         match rng.random_range(0..10) {
             0..=3 => {
@@ -242,6 +244,7 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
                 world.ever[4] += 1;
             }
         }
+
         settle().await;
         // Decide whether a call on a replaced connection executes, before taking the next call.
         if world.pending.as_ref().is_some_and(|call| call.answer.is_closed()) {
@@ -253,6 +256,7 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
         }
         world.take_call(&mut fixture);
     }
+
     drain(&mut world, &mut fixture).await;
     assert_nothing_leaked(&world, &fixture);
     world.ever
