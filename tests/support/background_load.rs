@@ -25,7 +25,8 @@ impl BackgroundLoad {
     ) -> Self {
         let mut load = Self { stop: Arc::default(), grants: Arc::default(), callers: Vec::new() };
         for (number, client) in clients.into_iter().enumerate() {
-            let (stop, grants) = (load.stop.clone(), load.grants.clone());
+            let stop = load.stop.clone();
+            let grants = load.grants.clone();
             load.callers.push(tokio::spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let is_granted = cycle(client.clone(), format!("load/{number}")).await;

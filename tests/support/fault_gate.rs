@@ -72,6 +72,7 @@ impl FaultGate {
     pub async fn in_front_of(port: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
+
         let (hold, watched) = watch::channel(GateFaults::default());
         let (cuts, cut) = watch::channel(DisconnectMode::default());
         let swallow = Arc::new(AtomicBool::new(false));
@@ -82,10 +83,12 @@ impl FaultGate {
             swallow: swallow.clone(),
             trigger: trigger.clone(),
         };
+
         let port = Arc::new(AtomicU16::new(port));
         let target_port = port.clone();
         let accepted = Arc::new(AtomicU64::new(0));
         let counter = accepted.clone();
+
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let mut pumps = JoinSet::new();
@@ -97,6 +100,7 @@ impl FaultGate {
                     let _ = client.set_zero_linger();
                     continue;
                 }
+
                 let Ok(server) =
                     TcpStream::connect(("127.0.0.1", target_port.load(Ordering::Relaxed))).await
                 else {
@@ -104,11 +108,13 @@ impl FaultGate {
                 };
                 client.set_nodelay(true).unwrap();
                 server.set_nodelay(true).unwrap();
+
                 let mut valve = valve.clone();
                 valve.cut.mark_unchanged();
                 pumps.spawn(valve.relay(client, server));
             }
         });
+
         Self { address, hold, cuts, swallow, trigger, port, accepted, _tasks: tasks }
     }
 
@@ -210,8 +216,9 @@ struct ReplyDropped;
 impl ConnectionRelay {
     async fn relay(mut self, mut client: TcpStream, mut server: TcpStream) {
         let reset = {
-            let ((from_client, to_client), (from_server, to_server)) =
-                (client.split(), server.split());
+            let (from_client, to_client) = client.split();
+            let (from_server, to_server) = server.split();
+
             let on_request = |data: &[u8]| {
                 self.trigger.on_request(data);
                 Ok(())
@@ -220,6 +227,7 @@ impl ConnectionRelay {
                 true => Err(ReplyDropped),
                 false => Ok(()),
             };
+
             let requests =
                 pump(from_client, to_server, self.hold.clone(), |hold| hold.requests, on_request);
             let replies = pump(from_server, to_client, self.hold, |hold| hold.replies, on_reply);
@@ -229,6 +237,7 @@ impl ConnectionRelay {
                 _ = async { tokio::try_join!(requests, replies) } => false,
             }
         };
+
         if reset {
             let _ = client.set_zero_linger();
         }
@@ -247,6 +256,7 @@ async fn pump(
     let mut buffer = vec![0; 64 * 1024];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
         inspect(&buffer[..length])?;
+
         let delay = hold.borrow().delay;
         if delay > Duration::ZERO {
             tokio::time::sleep(delay).await;
@@ -257,6 +267,7 @@ async fn pump(
             break;
         }
     }
+
     // Forward the end of the stream too, once the gate is open.
     if hold.wait_for(|hold| !held(hold)).await.is_ok() {
         let _ = to.shutdown().await;

@@ -53,8 +53,10 @@ async fn serve(
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(std::fs::File::create(log).unwrap());
+
     let mut process = Process::spawn(&mut command);
     let mut lines = BufReader::new(process.stdout()).lines();
+
     // Read on another thread: this one may run the gates that the proxy's startup checks go
     // through.
     let line = tokio::task::spawn_blocking(move || lines.next()).await.unwrap()?.unwrap();
@@ -85,6 +87,7 @@ impl Proxy {
     /// Restarts a proxy that has exited, on the same addresses. Its log is truncated.
     pub async fn restart(&mut self) {
         assert!(self.process.exit_status().is_some(), "the proxy at {} has not ended", self.grpc);
+
         let started = Instant::now();
         loop {
             let mut command = command(&self.program);
@@ -95,6 +98,7 @@ impl Proxy {
                 self.process = process;
                 return;
             }
+
             // A port that the OS assigned may briefly be in use by an outgoing connection.
             assert!(
                 started.elapsed() < TEST_TIMEOUT,

@@ -59,20 +59,24 @@ impl Redis {
     ) -> Self {
         let mut directory = tempfile::tempdir().unwrap();
         let options: Vec<String> = options.iter().map(ToString::to_string).collect();
+
         for _ in 0..MAX_START_ATTEMPTS {
             let port = free_port();
             let process = launch(program, port, directory.path(), &options, &environment);
             let client = client.iter().map(ToString::to_string).collect();
-            let (program, options, environment) =
-                (program.to_owned(), options.clone(), environment.clone());
+            let program = program.to_owned();
+            let options = options.clone();
+            let environment = environment.clone();
             let mut redis =
                 Self { process, port, program, options, environment, directory, client };
+
             if redis.wait_until_started() {
                 return redis;
             }
             // Another process took the port. Retry with a different one.
             directory = redis.directory;
         }
+
         panic!("{} does not start with the options {options:?}", program.display());
     }
 
@@ -225,6 +229,7 @@ impl Redis {
     /// Kills the server and restarts it on the same port, keeping its data directory.
     pub fn restart(&mut self) {
         self.process.kill();
+
         let started = Instant::now();
         loop {
             self.process = launch(
@@ -237,6 +242,7 @@ impl Redis {
             if self.wait_until_started() {
                 return;
             }
+
             assert!(
                 started.elapsed() < TEST_TIMEOUT,
                 "cannot restart the server: port {} is still in use",
@@ -278,12 +284,14 @@ fn launch(
             "--dir",
         ])
         .arg(directory);
+
     if !options.iter().any(|option| option == "--port") {
         command.args(["--port", &port.to_string()]);
     }
     if !options.iter().any(|option| option == "--appendonly") {
         command.args(["--save", "", "--appendonly", "no"]);
     }
+
     let port = port.to_string();
     command.args(options.iter().map(|option| option.replace("{port}", &port)));
     Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))

@@ -195,6 +195,7 @@ impl Keyspace {
             Some(left) => *left -= 1,
             None => {}
         }
+
         let known =
             COMMANDS.iter().find(|(name, ..)| words[0].eq_ignore_ascii_case(name.as_bytes()));
         let Some((_, [least, most], writes, needs_memory, run)) = known else {
@@ -206,6 +207,7 @@ impl Keyspace {
         if self.full && *needs_memory && !self.has_written {
             return Err("OOM command not allowed when used memory > 'maxmemory'.".to_owned());
         }
+
         self.has_written |= *writes;
         run(self, &words[1..])
     }
@@ -254,7 +256,8 @@ impl Keyspace {
     }
 
     fn time(&mut self, _: &[Vec<u8>]) -> CommandResult {
-        let (seconds, micros) = (self.now.micros / 1_000_000, self.now.micros % 1_000_000);
+        let seconds = self.now.micros / 1_000_000;
+        let micros = self.now.micros % 1_000_000;
         Ok(CommandReply::Array(
             [seconds, micros].map(|number| number.to_string().into_bytes()).to_vec(),
         ))
@@ -302,7 +305,8 @@ impl Keyspace {
     }
 
     fn set(&mut self, words: &[Vec<u8>]) -> CommandResult {
-        let (key, value) = (text(&words[0]), words[1].clone());
+        let key = text(&words[0]);
+        let value = words[1].clone();
         let options = SetOptions::read(&words[2..], self.now)?;
         let exists = self.live(&key).is_some();
         if (options.only_new && exists) || (options.only_known && !exists) {
@@ -340,8 +344,10 @@ impl Keyspace {
     }
 
     fn end_at(&mut self, key: &[u8], end: i64) -> CommandResult {
-        let (key, now) = (text(key), self.now);
+        let key = text(key);
+        let now = self.now;
         let Some(entry) = self.live(&key) else { return Ok(CommandReply::Integer(0)) };
+
         match u64::try_from(end).ok().filter(|end| *end > now.as_millis()) {
             None => {
                 // Do not record a change if all shared leases in the set have already expired.
@@ -397,12 +403,16 @@ impl Keyspace {
             }
             return Ok(count(self.members(&words[0])?.len() - before));
         }
+
         assert_eq!(words.len(), 3, "ZADD without NX takes one member here");
-        let (mut members, score) = (self.members(&words[0])?, integer(&words[1])?);
+        let mut members = self.members(&words[0])?;
+        let score = integer(&words[1])?;
         let is_new = members.insert(words[2].clone(), score).is_none();
         self.set_members(&words[0], members);
-        let (key, value, ends_at_ms) =
-            (text(&words[0]), words[2].clone(), u64::try_from(score).ok());
+
+        let key = text(&words[0]);
+        let value = words[2].clone();
+        let ends_at_ms = u64::try_from(score).ok();
         self.changes.push(match is_new {
             true => KeyChange::Set { key, value, ends_at_ms, over: None },
             false => KeyChange::Expiry { key, value, ends_at_ms },
@@ -436,7 +446,8 @@ impl Keyspace {
     /// Runs `ZREMRANGEBYSCORE`, assuming a minimum of `-inf`. Removing expired members records no
     /// change.
     fn zremrangebyscore(&mut self, words: &[Vec<u8>]) -> CommandResult {
-        let (members, most) = (self.members(&words[0])?, integer(&words[2])?);
+        let members = self.members(&words[0])?;
+        let most = integer(&words[2])?;
         let stay: BTreeMap<Vec<u8>, i64> =
             members.clone().into_iter().filter(|(_, score)| *score > most).collect();
         let gone = members.len() - stay.len();
@@ -470,11 +481,13 @@ impl Keyspace {
         if is_reversed {
             members.reverse();
         }
+
         let option = |name: &str| {
             words.iter().skip(3).position(|word| word == name.as_bytes()).map(|at| at + 3)
         };
         let index =
             |word: &[u8]| integer(word).map(|number| usize::try_from(number).unwrap_or(usize::MAX));
+
         let (skip, count) = if option("BYSCORE").is_some() {
             let above = integer(
                 words[1].strip_prefix(b"(").ok_or("ERR the lower bound must be exclusive")?,
@@ -488,6 +501,7 @@ impl Keyspace {
             let first = index(&words[1])?;
             (first, index(&words[2])?.saturating_add(1).saturating_sub(first))
         };
+
         let selected = members.into_iter().skip(skip).take(count);
         Ok(CommandReply::Array(match option("WITHSCORES") {
             Some(_) => selected
@@ -540,6 +554,7 @@ impl Keyspace {
     fn scan(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let from = usize::try_from(integer(&words[0])?).map_err(|_| "ERR invalid cursor")?;
         let (pattern, count) = scan_options(&words[1..])?;
+
         let live = self
             .keys
             .iter()
@@ -548,6 +563,7 @@ impl Keyspace {
         let mut open: Vec<(usize, &[u8])> =
             live.map(|key| (bucket(key), key)).filter(|(bucket, _)| *bucket >= from).collect();
         open.sort_unstable();
+
         // The cursor cannot point between keys of the same bucket.
         let next = open.get(count - 1).map_or(0, |(last, _)| last + 1);
         let next = if open.last().is_some_and(|(bucket, _)| *bucket >= next) { next } else { 0 };
@@ -581,7 +597,8 @@ impl Keyspace {
     }
 
     fn incrby(&mut self, words: &[Vec<u8>]) -> CommandResult {
-        let (key, step) = (text(&words[0]), integer(&words[1])?);
+        let key = text(&words[0]);
+        let step = integer(&words[1])?;
         let old = self.text(&key)?.map_or(Ok(0), |digits| integer(&digits))?;
         let new = old.checked_add(step).ok_or("ERR increment or decrement would overflow")?;
         let ends_at_ms = self.live(&key).and_then(|entry| entry.ends_at_ms);
@@ -622,7 +639,8 @@ fn bucket(key: &[u8]) -> usize {
 
 /// Parses the `MATCH` and `COUNT` options of `SCAN`.
 fn scan_options(words: &[Vec<u8>]) -> Result<(Vec<u8>, usize), String> {
-    let (mut pattern, mut count) = (b"*".to_vec(), 10);
+    let mut pattern = b"*".to_vec();
+    let mut count = 10;
     for option in words.chunks(2) {
         match option {
             [name, value] if name.eq_ignore_ascii_case(b"MATCH") => pattern.clone_from(value),
@@ -651,6 +669,7 @@ impl SetOptions {
     fn read(words: &[Vec<u8>], now: NodeTimestamp) -> Result<Self, String> {
         let mut options = Self::default();
         let mut words = words.iter();
+
         while let Some(word) = words.next() {
             match text(word).to_ascii_uppercase().as_str() {
                 "NX" => options.only_new = true,
@@ -661,6 +680,7 @@ impl SetOptions {
                 _ => return Err("ERR syntax error".to_owned()),
             }
         }
+
         match options {
             Self { only_new: true, only_known: true, .. }
             | Self { keep_ttl: true, ends_at_ms: Some(_), .. } => {

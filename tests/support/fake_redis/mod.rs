@@ -90,7 +90,9 @@ impl Server {
     pub fn answer(&mut self, now: NodeTimestamp, request: &[u8]) -> Vec<RespReply> {
         self.data.begin(now);
         let commands = commands(request);
-        let (mut rest, mut answers) = (&commands[..], Vec::new());
+
+        let mut rest = &commands[..];
+        let mut answers = Vec::new();
         while let Some((words, after)) = rest.split_first() {
             rest = after;
             if words[0] == b"MULTI" {
@@ -104,6 +106,7 @@ impl Server {
                 answers.push(self.command(words));
             }
         }
+
         answers
     }
 
@@ -165,10 +168,12 @@ impl Server {
             );
             return Ok(RespValue::Bytes(info.into_bytes().into()));
         }
+
         let by_hash = words[0] == b"EVALSHA";
         if !by_hash && words[0] != b"EVAL" {
             return self.data.run_outside_script(words).map_err(Arc::from);
         }
+
         let name = String::from_utf8_lossy(&words[1]).into_owned();
         let keys: usize = String::from_utf8_lossy(&words[2]).parse().unwrap();
         let (keys, args) = words[3..].split_at(keys);
@@ -176,6 +181,7 @@ impl Server {
         if by_hash && !self.scripts.contains(&hash) {
             return Err("NOSCRIPT No matching script. Please use EVAL.".into());
         }
+
         self.scripts.insert(hash.clone());
         lua::run(&mut self.data, &hash, keys, args).map_err(Arc::from)
     }

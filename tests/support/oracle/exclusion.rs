@@ -22,6 +22,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
 
 fn overlaps(leases: &mut Vec<(HeldInterval, &Lease)>) -> Vec<Violation> {
     leases.sort_by_key(|(held, _)| (held.from, held.until));
+
     let mut found = Vec::new();
     // The latest-ending exclusive lease and the latest-ending shared lease so far.
     let mut longest: [Option<(HeldInterval, &Lease)>; 2] = [None; 2];
@@ -43,10 +44,12 @@ fn overlaps(leases: &mut Vec<(HeldInterval, &Lease)>) -> Vec<Violation> {
             );
             found.push(Violation { invariant: "exclusion", what });
         }
+
         let longest = &mut longest[usize::from(lease.shared)];
         if longest.is_none_or(|(before, _)| before.until < held.until) {
             *longest = Some((held, lease));
         }
     }
+
     found
 }

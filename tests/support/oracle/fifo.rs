@@ -18,6 +18,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             && later.slot < earlier.slots
             && !(earlier.shared && later.shared)
     };
+
     let was_overtaken = |earlier: &Wait| {
         let mut others = history.waits.iter().filter(|later| has_overtaken(later, earlier));
         let later = others.nth(if earlier.slots > 1 {
@@ -25,6 +26,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         } else {
             0
         })?;
+
         Some(Violation {
             invariant: "fifo",
             what: format!(
@@ -33,5 +35,6 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             ),
         })
     };
+
     history.waits.iter().filter_map(was_overtaken).collect()
 }

@@ -382,6 +382,7 @@ impl History {
         let besides =
             self.extra_keys.iter().map(|beside| lock(beside.lease, &beside.name, beside.shared));
         let mut locks: Vec<Lease> = self.leases.iter().cloned().chain(besides).collect();
+
         let names: BTreeSet<String> = locks.iter().map(|lock| lock.name.clone()).collect();
         for tree in &self.trees {
             for name in &names {
@@ -391,6 +392,7 @@ impl History {
                 }
             }
         }
+
         locks
     }
 

@@ -13,6 +13,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
                 && began.is_some_and(|began| kept.from < began && began < kept.until)
         };
         let next = history.leases.iter().find(is_early)?;
+
         let what = format!(
             "{}: {} released the lock at {:?} with a minimum hold until {:?}, but {} held it from {:?}",
             before.name,
@@ -24,5 +25,6 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         );
         Some(Violation { invariant: "kept", what })
     };
+
     history.minimum_holds.iter().filter_map(early).collect()
 }

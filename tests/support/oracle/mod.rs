@@ -68,16 +68,19 @@ pub fn check_history(history: &History, assumptions: Assumptions) -> Vec<Violati
     found.extend(starvation::check(history));
     found.extend(session_events::check(history));
     found.extend(slots::check(history));
+
     if assumptions != Assumptions::Broken {
         found.extend(exclusion::check(history));
         found.extend(minimum_hold::check(history));
         found.extend(finality::check(history));
     }
+
     if assumptions == Assumptions::Hold {
         found.extend(validity::check(history));
         found.extend(ownership::check(history));
         found.extend(leftovers::check(history));
     }
+
     found
 }
 

@@ -16,10 +16,13 @@ type NewestAccepted<'a> = BTreeMap<(&'a str, bool), (&'a Write, &'a Lease)>;
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
     // Grant times are known only as intervals, so track the newest lease by each bound.
-    let (mut earliest, mut latest) = (NewestAccepted::new(), NewestAccepted::new());
+    let mut earliest = NewestAccepted::new();
+    let mut latest = NewestAccepted::new();
     let mut found = Vec::new();
+
     for write in &history.writes {
-        let (lease, seen) = (&history.leases[write.lease], (write.name.as_str(), write.reads));
+        let lease = &history.leases[write.lease];
+        let seen = (write.name.as_str(), write.reads);
         if write.accepted {
             let newer = earliest
                 .get(&seen)
@@ -41,6 +44,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
                 violation(write, lease, last, holder, "refused, though newer")
             }));
         }
+
         for counts_for_reads in
             [false, true].into_iter().filter(|reads| write.accepted && !(*reads && write.reads))
         {
@@ -52,6 +56,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             });
         }
     }
+
     found
 }
 

@@ -37,6 +37,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             final_event: None,
         };
         let state = states.entry((event.stream, event.lease)).or_insert(fresh);
+
         if let Some(what) = state.violation_for(event, history) {
             let lease = &history.leases[event.lease];
             let what = format!(
@@ -45,8 +46,10 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             );
             found.push(Violation { invariant: "words", what });
         }
+
         state.apply(event);
     }
+
     found
 }
 
@@ -56,12 +59,14 @@ impl<'a> LeaseEventState<'a> {
         if let Some(over) = self.final_event.filter(|_| event.kind != ObservedEventKind::Unheard) {
             return Some(format!("received {:?} after {:?}", event.kind, over.kind));
         }
+
         if let Some(hold_ends) = event.hold_ends.filter(|hold_ends| event.until > *hold_ends) {
             return Some(format!(
                 "may rely on it until {:?}, and is to hold it until {hold_ends:?} at most",
                 event.until
             ));
         }
+
         let excused = self.client_paused || self.was_stopped(event, history);
         match event.kind {
             ObservedEventKind::AtRisk if self.at_risk_received => {

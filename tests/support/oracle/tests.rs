@@ -186,15 +186,20 @@ fn shared_leases_may_overlap() {
         (history.waits[1].left, history.writes[0].token) = (None, 8);
         history
     };
+
     assert_eq!(check_history(&sharing(), Assumptions::Hold), []);
+
     let mut alone = sharing();
     alone.leases.push(lease("three", 9, 210, 250));
     assert_eq!(invariants(&alone, Assumptions::Hold), ["exclusion"]);
+
     alone.leases[2].token = Some(8);
     assert_eq!(invariants(&alone, Assumptions::Broken), ["tokens"]);
+
     alone.leases[2].token = Some(9);
     alone.writes.push(write(2, 9, 220, true));
     assert_eq!(invariants(&alone, Assumptions::Broken), [""; 0]);
+
     alone.writes.push(Write { reads: true, ..write(0, 8, 230, true) });
     assert_eq!(
         invariants(&alone, Assumptions::Broken),
@@ -232,10 +237,12 @@ fn a_lock_that_conflicts_with_a_tree_is_rejected() {
             });
         }
     };
+
     for (name, shared) in [("//a/b/c", false), ("//a/b/c/d", true), ("//a/b", true), ("//a", false)]
     {
         assert_rejected("exclusion", WorstFaultClass::Guarded, beside_a_tree(name, shared));
     }
+
     for (name, shared) in [("//a", true), ("//a/bc", false), ("//a/c", false), ("//a/b#1", false)] {
         let mut history = valid_history();
         beside_a_tree(name, shared)(&mut history);
@@ -393,6 +400,7 @@ fn a_slot_outside_the_requested_range_is_rejected() {
             history.slots.push(SlotGrant { lease: 0, semaphore: "a".to_owned(), slots: 3 });
         }
     };
+
     for name in ["a", "a#1", "a#2"] {
         let mut history = valid_history();
         got(name)(&mut history);
@@ -403,6 +411,7 @@ fn a_slot_outside_the_requested_range_is_rejected() {
             "{name}"
         );
     }
+
     assert_rejected("slots", WorstFaultClass::Broken, got("a#3"));
     assert_rejected("slots", WorstFaultClass::Broken, got("b"));
 }
@@ -485,11 +494,14 @@ fn a_starved_wait_queue_is_rejected() {
             ..History::default()
         }
     };
+
     assert_eq!(invariants(&elsewhere(150), Assumptions::Hold), Vec::<&str>::new());
     assert_eq!(invariants(&elsewhere(151), Assumptions::Hold), ["starvation"]);
+
     let mut own_turn = elsewhere(200);
     own_turn.waits.push(wait(0, Some(200), Some(200)));
     assert_eq!(invariants(&own_turn, Assumptions::Hold), Vec::<&str>::new(), "its line had a turn");
+
     let mut faulty = elsewhere(200);
     faulty.faults.push(Fault {
         what: "stopped".to_owned(),
@@ -531,6 +543,7 @@ fn missing_or_late_session_events_are_rejected() {
     assert_rejected("words", WorstFaultClass::Broken, |history| {
         drop(history.session_events.remove(3))
     });
+
     let too_late = |history: &mut History| {
         history.session_events = vec![
             session_event(ObservedEventKind::Granted, 10, 60),
@@ -539,6 +552,7 @@ fn missing_or_late_session_events_are_rejected() {
         ]
     };
     assert_rejected("words", WorstFaultClass::Broken, too_late);
+
     // A deleted key cannot be predicted, so its loss needs no preceding `AtRisk` event.
     let mut deleted = valid_history();
     deleted.session_events = vec![
@@ -560,6 +574,7 @@ fn missing_session_events_are_allowed_if_the_proxy_or_client_paused() {
             from: at(from),
             until: at(until),
         };
+
         history.faults = vec![
             stopped("proxy 2", 20, 50),
             stopped("proxy 1", 1, 4),
@@ -571,11 +586,14 @@ fn missing_session_events_are_allowed_if_the_proxy_or_client_paused() {
             ["words"],
             "not then, not for so short, or not that one"
         );
+
         history.faults.push(stopped("proxy 1", 30, 55));
         assert_eq!(invariants(&history, Assumptions::Hold), Vec::<&str>::new());
+
         history.faults.clear();
         history.session_events.insert(1, session_event(ObservedEventKind::Unheard, 15, 60));
         assert_eq!(invariants(&history, Assumptions::Hold), Vec::<&str>::new());
+
         history.session_events.insert(2, session_event(ObservedEventKind::Renewed, 20, 60));
         assert_eq!(
             invariants(&history, Assumptions::Hold),

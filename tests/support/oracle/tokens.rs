@@ -58,6 +58,7 @@ fn decreasing(history: &History, grants: &[(u64, &Lease)]) -> Vec<Violation> {
     let mut begun = grants.to_vec();
     begun.sort_by_key(|(_, lease)| lease.not_before);
     let mut made = made.into_iter().peekable();
+
     // The highest token of all earlier grants, and of the earlier exclusive grants.
     let mut highest: [Option<(u64, &Lease)>; 2] = [None; 2];
     let mut found = Vec::new();
@@ -70,6 +71,7 @@ fn decreasing(history: &History, grants: &[(u64, &Lease)]) -> Vec<Violation> {
                 }
             }
         }
+
         if let Some((most, earlier)) =
             highest[usize::from(lease.shared)].filter(|(most, _)| token < *most)
             && !may_decrease(history, most, token, lease.granted_by)
@@ -81,5 +83,6 @@ fn decreasing(history: &History, grants: &[(u64, &Lease)]) -> Vec<Violation> {
             found.push(Violation { invariant: "tokens", what });
         }
     }
+
     found
 }
