@@ -1,6 +1,7 @@
 //! Tests of one node link and its operation queue, with late replies and broken connections.
 //!
 //! The clock is paused, and each test supplies the reply to every call.
+mod hedged_reconnect;
 mod overlap;
 mod random;
 
@@ -86,6 +87,9 @@ struct FakeServerState {
     probes: Mutex<VecDeque<ServerInfo>>,
     /// Whether connection attempts hang.
     hangs: AtomicBool,
+    /// The durations of upcoming connection attempts. `None` fails at once.
+    connect_times: Mutex<VecDeque<Option<Duration>>>,
+    is_load_balanced: AtomicBool,
     allows_overlap: AtomicBool,
     connects: AtomicUsize,
     open: AtomicUsize,
@@ -147,6 +151,11 @@ impl Node for FakeServer {
             if self.0.hangs.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
+            let connect_time = self.0.connect_times.lock().unwrap().pop_front();
+            if let Some(duration) = connect_time {
+                sleep(duration.ok_or(ConnectionError::Closed("refused".into()))?).await;
+            }
+
             let (closer, closed) = oneshot::channel();
             self.0.closers.lock().unwrap().push(closer);
             self.0.open.fetch_add(1, Ordering::Relaxed);
@@ -156,6 +165,10 @@ impl Node for FakeServer {
                 closed: Mutex::new(Some(closed)),
             }) as Box<dyn Connection>)
         })
+    }
+
+    fn may_be_load_balanced(&self) -> bool {
+        self.0.is_load_balanced.load(Ordering::Relaxed)
     }
 
     /// Never completes, because these tests do not use Pub/Sub.
@@ -293,6 +306,8 @@ impl LinkFixture {
             calls: sender,
             probes: Mutex::new([probe("first")].into()),
             hangs: AtomicBool::default(),
+            connect_times: Mutex::default(),
+            is_load_balanced: AtomicBool::new(true),
             allows_overlap: AtomicBool::default(),
             connects: AtomicUsize::default(),
             open: AtomicUsize::default(),

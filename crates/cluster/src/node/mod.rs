@@ -89,6 +89,13 @@ pub trait Node: Send + Sync + 'static {
     /// Opens a new connection, authenticated and with its database selected.
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>>;
 
+    /// Returns whether a load balancer may choose the server of each connection. The link then
+    /// opens several connections at once if a reconnect hangs.
+    #[doc(hidden)]
+    fn may_be_load_balanced(&self) -> bool {
+        false
+    }
+
     /// Tries to connect to an earlier connection's [`Connection::endpoint`], without a timeout.
     #[doc(hidden)]
     fn test_endpoint<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, EndpointStatus> {

@@ -276,6 +276,10 @@ impl Node for RedisNode {
         Box::pin(self.open().err_into())
     }
 
+    fn may_be_load_balanced(&self) -> bool {
+        self.discovery.is_none()
+    }
+
     fn probe_last_server(&self) -> BoxFuture<'_, Option<ServerInfo>> {
         Box::pin(async { self.open_last_server().await?.read_server_info(false).await.ok() })
     }

@@ -511,8 +511,11 @@ impl NodeLink {
     /// failure. Never returns.
     pub async fn run(&self) {
         let mut failures = 0;
+        let mut was_connected = false;
         loop {
-            match self.open().await {
+            let opened = self.open(was_connected).await;
+            was_connected = opened.is_ok();
+            match opened {
                 Ok(connection) => {
                     failures = 0;
                     let why = self.serve(&*connection).await;

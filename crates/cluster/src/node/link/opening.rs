@@ -3,33 +3,37 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use redlockd_engine::nodes::node_identity::EndpointStatus;
 
 use super::NodeLink;
 use crate::node::operation_queue::Reachability;
-use crate::node::{Connection, DiscoveredPrimary, HashSlotProblem, ServerInfo};
+use crate::node::{Connection, ConnectionError, DiscoveredPrimary, HashSlotProblem, ServerInfo};
+
+/// The number of connection attempts that can start while a reconnect hangs.
+const MAX_HEDGED_ATTEMPTS: u32 = 3;
+
+type ProbedConnection = (Box<dyn Connection>, ServerInfo);
 
 impl NodeLink {
     /// Connects to the Redis server and checks that it can serve as a node. The error says whether
     /// it is unreachable or unsuitable.
-    pub(super) async fn open(&self) -> Result<Box<dyn Connection>, Reachability> {
+    ///
+    /// `follows_loss` is true for the first call after a connection has ended.
+    pub(super) async fn open(
+        &self,
+        follows_loss: bool,
+    ) -> Result<Box<dyn Connection>, Reachability> {
         let started = self.env.now();
-        let opening = async {
-            let connection = self
-                .node
-                .connect()
-                .await
-                .map_err(|error| Reachability::Down(error.to_string().into()))?;
-            let probe = connection
-                .probe()
-                .await
-                .map_err(|error| Reachability::Down(error.to_string().into()))?;
-            Ok((connection, probe))
-        };
+        let is_hedged = follows_loss && self.node.may_be_load_balanced();
         let opened = tokio::select! {
             biased;
-            opened = opening => opened,
+            opened = self.connect_and_probe() => {
+                opened.map_err(|error| Reachability::Down(error.to_string().into()))
+            }
+            Some(opened) = self.run_hedged_attempts(), if is_hedged => Ok(opened),
             () = self.env.sleep_until(started + self.timing.connect) => {
                 let timeout = self.describe_timeout(self.timing.connect);
                 Err(Reachability::Down(format!("the Redis connection attempt timed out after {timeout}").into()))
@@ -61,6 +65,36 @@ impl NodeLink {
         connection.on_accepted();
         self.report_evictions(&*connection, started);
         Ok(connection)
+    }
+
+    async fn connect_and_probe(&self) -> Result<ProbedConnection, ConnectionError> {
+        let connection = self.node.connect().await?;
+        let probe = connection.probe().await?;
+        Ok((connection, probe))
+    }
+
+    /// Spreads further attempts over the connect timeout, and returns the first to reach a primary.
+    ///
+    /// A load balancer can assign a connection to a server that has just crashed. That connection
+    /// hangs, although a later one would reach the promoted replica.
+    async fn run_hedged_attempts(&self) -> Option<ProbedConnection> {
+        let started = self.env.now();
+        let interval = self.timing.connect / (MAX_HEDGED_ATTEMPTS + 1);
+        let attempt = |number: u32| async move {
+            self.env.sleep_until(started + number * interval).await;
+            self.connect_and_probe().await
+        };
+
+        let mut attempts: FuturesUnordered<_> = (1..=MAX_HEDGED_ATTEMPTS).map(attempt).collect();
+        while let Some(result) = attempts.next().await {
+            // A failure must not end the original attempt, which may only be slow.
+            if let Ok((connection, probe)) = result
+                && probe.unusable_reason().is_none()
+            {
+                return Some((connection, probe));
+            }
+        }
+        None
     }
 
     /// Returns whether every known address of the node refuses connections. Unlike silence, that shows
