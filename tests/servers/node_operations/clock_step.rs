@@ -104,6 +104,22 @@ async fn a_long_hold_is_extended_beyond_the_maximum_ttl() {
 }
 
 #[tokio::test]
+async fn a_lease_that_already_exceeds_the_maximum_ttl_is_extended() {
+    on_every_node(async |node| {
+        let record = format!("redlockd/1 run_id=r joining=m because=clock max_ttl_ms={HALF_MS}");
+        node.control.put("redlockd:member", record.as_bytes(), None);
+        let lease = request_value(1, 1, 1);
+        node.one(acquire("lock:a", &lease, LONG)).await;
+
+        extend_all_locks(node).await;
+
+        let reply = node.one(inspect("lock:a")).await;
+        assert_other_value(&reply, Some(lease.as_str().as_bytes()), Some(LONG_MS + STEP_MS));
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_guard_is_extended_beyond_the_maximum_ttl() {
     const GUARD: &str = "blocked:0123456789abcdef0123456789abcdef";
 
