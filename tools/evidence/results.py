@@ -9,8 +9,8 @@ from pathlib import Path
 
 from .model import Check, EvidenceError
 
-#: Correcting the manual or a parser must not discard hours of results.
-NOT_CODE = ("*.md", "docs", "tools/evidence", "tests/tools")
+#: Correcting the manual, a parser or one test must not discard hours of results.
+NOT_CODE = ("*.md", "docs", "tools/evidence", "tests")
 
 #: The variables of toolchains and package managers. Others, such as `BINARY`, `LEASES` or `MAKEFLAGS`,
 #: could change what a check tests.
