@@ -102,7 +102,7 @@ prove-page:
 prove-cluster: need-redis target/servers/ready
 	@for server in redis-server $(CURDIR)/target/servers/{redis-8.8/bin/redis,valkey-9.1/bin/valkey}-server; do \
 	  echo "== $$server"; \
-	  TOPOLOGY_SERVER=$$server RUST_TEST_THREADS=$(TEST_THREADS) $(LONG_TEST) --test topologies || exit 1; \
+	  DURATION=0s TOPOLOGY_SERVER=$$server RUST_TEST_THREADS=$(TEST_THREADS) $(LONG_TEST) --test topologies || exit 1; \
 	done
 	$(LONG_TEST) --features redlockd/mutants --test topologies mutants -- --ignored --nocapture
 	DURATION=$(DURATION) $(LONG_TEST) --test topologies soak -- --nocapture
