@@ -1,4 +1,4 @@
-//! Tests the further connection attempts that start while a reconnect hangs.
+//! Tests the hedged connection attempts that start while a reconnect hangs.
 
 use super::*;
 
@@ -21,7 +21,7 @@ async fn connection_in_use(fixture: &mut LinkFixture) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_attempt_replaces_a_reconnect_that_hangs() {
+async fn a_hedged_attempt_replaces_a_reconnect_that_hangs() {
     let mut fixture = LinkFixture::up().await;
 
     reconnect(&fixture, &[HANGS, REFUSED, HANGS]).await;

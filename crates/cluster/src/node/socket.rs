@@ -295,6 +295,7 @@ impl Connection for RedisConnection {
             if let Some(slot) = &self.slot {
                 slot.check_claim(self).await?;
             }
+            // This must be the last step, because the link keeps the first probe that completes.
             if let Some(current) = &self.current_server {
                 current.set(self.server(self.peer));
             }

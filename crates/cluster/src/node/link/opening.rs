@@ -21,13 +21,13 @@ impl NodeLink {
     /// Connects to the Redis server and checks that it can serve as a node. The error says whether
     /// it is unreachable or unsuitable.
     ///
-    /// `follows_loss` is true for the first call after a connection has ended.
+    /// `follows_disconnect` is true for the first call after a connection has ended.
     pub(super) async fn open(
         &self,
-        follows_loss: bool,
+        follows_disconnect: bool,
     ) -> Result<Box<dyn Connection>, Reachability> {
         let started = self.env.now();
-        let is_hedged = follows_loss && self.node.may_be_load_balanced();
+        let is_hedged = follows_disconnect && self.node.may_be_load_balanced();
         let opened = tokio::select! {
             biased;
             opened = self.connect_and_probe() => {
@@ -73,7 +73,8 @@ impl NodeLink {
         Ok((connection, probe))
     }
 
-    /// Spreads further attempts over the connect timeout, and returns the first to reach a primary.
+    /// Spreads hedged attempts over the connect timeout, and returns the first to reach a primary.
+    /// Returns `None` if all have failed.
     ///
     /// A load balancer can assign a connection to a server that has just crashed. That connection
     /// hangs, although a later one would reach the promoted replica.
