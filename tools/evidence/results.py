@@ -10,7 +10,7 @@ from pathlib import Path
 from .model import Check, EvidenceError
 
 #: Correcting the manual, a parser or one test must not discard hours of results.
-NOT_CODE = ("*.md", "docs", "tools/evidence", "tests")
+NOT_CODE = ("*.md", "docs", "bench/micro", "tools/evidence", "tests")
 
 #: The variables of toolchains and package managers. Others, such as `BINARY`, `LEASES` or `MAKEFLAGS`,
 #: could change what a check tests.
