@@ -11,7 +11,7 @@
 //
 // Leases are renewed in the background. If a lease cannot be renewed, the context that Lock returns
 // is canceled before another client can acquire the lock. To rule out late writes as well, send the
-// fencing token to the protected resource and have it reject lower tokens.
+// fencing token with every read and write, and have the protected resource reject lower tokens.
 package redlockd
 
 import (

@@ -18,8 +18,9 @@ use crate::config::{KEYS, Layers, Origin};
 /// gRPC.
 ///
 /// Unless fencing tokens are checked, Redlock is an efficiency lock: it almost always keeps two
-/// workers off the same job, but cannot guarantee it. If a double run would cause harm, make the
-/// protected resource reject any token lower than the highest it has seen.
+/// workers off the same job, but cannot guarantee it. If a double run would cause harm, send the
+/// token with every read and write, and make the protected resource reject any token lower than the
+/// highest it has seen.
 #[derive(Debug, Parser)]
 #[command(name = "redlockd", version, max_term_width = 100)]
 pub struct Cli {

@@ -82,7 +82,7 @@ module Redlockd
 
   # A held lock, renewed by a background thread.
   class Lease
-    # The fencing token. Send it to the protected resource, which should reject lower tokens.
+    # The fencing token. Send it with every read and write. The resource should reject lower ones.
     attr_reader :token
 
     def initialize(proxies, ttl, granted, sent)

@@ -44,6 +44,9 @@
 //! A paused process or a suspended host cannot react in time. Only a fencing token protects against
 //! that: send [`Lease::token`] to the protected resource with every read and write.
 //!
+//! If the work uses a database transaction, commit it before you release the lease. See "Commit
+//! before you release" in `docs/recipes.md`.
+//!
 //! # Source layout
 //!
 //! - `request` and `lease`: the public request builder and lease guard.

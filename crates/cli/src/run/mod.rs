@@ -115,8 +115,9 @@ Environment of the command:
   REDLOCK_NAME           Lock names, one per line
   REDLOCK_MODE           exclusive, shared or slot
   REDLOCK_SLOT           Semaphore slot number, starting at 0
-  REDLOCK_FENCING_TOKEN  Fencing token. The protected resource should reject
-                         any token lower than the highest it has seen
+  REDLOCK_FENCING_TOKEN  Fencing token. Send it with every read and write. The
+                         protected resource should reject any token lower
+                         than the highest it has seen
   REDLOCK_LOCK_ID        Secret lock ID. It becomes invalid if the lease moves
                          to another proxy, or the connection is closed
   REDLOCK_LOCK_IDS       Lock IDs of this and all outer runs, one per line
