@@ -24,6 +24,11 @@ pub fn has_cluster_urls() -> bool {
     has_holds() && !std::env::var("OLD_COMMIT").unwrap().starts_with("ad4384d")
 }
 
+/// Returns whether the old version has `nodes.on_data_loss`.
+pub fn has_data_loss_policy() -> bool {
+    has_cluster_urls() && !std::env::var("OLD_COMMIT").unwrap().starts_with("0d6f4e7")
+}
+
 /// Returns the ACL rules of the user `proxy` that the old version documented: for a lock node, for
 /// the designated counter, and the additions for a lock node with the quorum counter.
 pub fn documented_acls() -> [String; 3] {

@@ -11,6 +11,7 @@ mod load;
 mod recorder;
 mod replace;
 mod upgrade;
+mod upgrade_policy;
 
 use std::sync::Arc;
 use std::time::Instant;
