@@ -54,6 +54,9 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             boxed(data_loss_while_lowering(stage))
         }),
         scenario("lowered max_ttl", 3, TTL_MS, |stage| boxed(lowered_max_ttl(stage))),
+        scenario("lowering max_ttl between two steps", 5, TTL_MS, |stage| {
+            boxed(lowering_between_steps(stage))
+        }),
         with_quorum_counter("shrinking and growing with the quorum counter", resizing.clone()),
         with_quorum_counter("random list changes with the quorum counter", random.clone()),
         resizing,
@@ -389,4 +392,20 @@ async fn lowered_max_ttl(stage: ScenarioDriver) {
             stage.settings(short).grant_limit == Duration::from_millis(TTL_MS)
         })
         .await;
+}
+
+/// Lowers `max_ttl` while five nodes shrink to three. One proxy keeps renewing a lease on nodes 2,
+/// 3 and 4, which are a quorum of only the first list.
+async fn lowering_between_steps(stage: ScenarioDriver) {
+    let partial = stage.add_proxy(&[2, 3, 4]).await;
+    let workload = stage.start_workload(&[partial, 0, 1], false);
+
+    let groups = stage.world.proxy(0).coordinator.clone();
+    stage.require("the limit", groups.set_max_ttl(ttl(SHORT_TTL_MS)).await.is_ok());
+    stage.change_nodes(0, &[0, 1, 2]).await;
+    stage.wait(SHORT_TTL_MS).await;
+    workload.stop().await;
+
+    let is_lowered = || stage.settings(0).max_ttl == Duration::from_millis(SHORT_TTL_MS);
+    stage.eventually("the lower max_ttl", is_lowered).await;
 }

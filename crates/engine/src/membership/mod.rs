@@ -334,6 +334,7 @@ impl MembershipView {
         self.clocks.add_sample(node, sample);
 
         let known = &mut self.nodes[node];
+        let earlier_ms = known.node_ms();
         known.on_reply(sample);
         if let Some(block) = known.on_token_block(block)
             && block.end >= self.latest_block.end
@@ -343,6 +344,9 @@ impl MembershipView {
 
         if !known.is_read() || *known.connection().text != *record {
             self.on_record(node, record, sample.received);
+        } else if self.has_left_previous_list_since(node, earlier_ms) {
+            // The periodic review would let a late vote count until the next probe.
+            self.review();
         }
 
         self.nodes[node].debug_assert_invariants();
@@ -504,6 +508,10 @@ impl MembershipView {
     /// and resets that flag.
     pub fn take_needs_broadcast(&mut self) -> bool {
         std::mem::take(&mut self.needs_broadcast)
+    }
+
+    fn with_drift_ms(&self, ms: u64) -> u64 {
+        ms.saturating_add(self.cluster.drift.drift_ms(ms))
     }
 
     fn quarantine_ms(&self) -> u64 {

@@ -114,15 +114,14 @@ impl MembershipView {
         stored: &[Arc<str>],
         next: &[Arc<str>],
     ) -> Result<(), ListChangeBlocker> {
-        let interval_ms = self.quarantine_ms().saturating_mul(2);
         let mut left_ms = 0;
         let mut voters = 0;
         let mut remaining_voters = 0;
         for name in stored.iter().filter(|name| self.is_reachable(name)) {
             let remains = next.contains(name);
-            match self.settled_list_age_ms(name, stored) {
-                Some(age_ms) => {
-                    left_ms = left_ms.max(interval_ms.saturating_sub(age_ms));
+            match self.next_step_wait_ms(name, stored) {
+                Some(wait_ms) => {
+                    left_ms = left_ms.max(wait_ms);
                     voters += 1;
                     remaining_voters += usize::from(remains);
                 }
@@ -146,9 +145,9 @@ impl MembershipView {
         if can_serve { Ok(()) } else { Err(ListChangeBlocker::TooFewVoters) }
     }
 
-    /// Returns how long the named node has had the list `stored`, or `None` if it is not up to
-    /// date.
-    fn settled_list_age_ms(&self, name: &str, stored: &[Arc<str>]) -> Option<u64> {
+    /// Returns how much longer the named node must keep the list `stored`, or `None` if it is not
+    /// up to date.
+    fn next_step_wait_ms(&self, name: &str, stored: &[Arc<str>]) -> Option<u64> {
         let node = self.index_of(name)?;
         let known = &self.nodes[node];
         let record = known.record()?;
@@ -158,7 +157,12 @@ impl MembershipView {
             && known.extras().pins == *self.settings.pins()
             && !known.extras().is_uncommitted
             && is_same(stored, &record.nodes);
-        if is_current { Some(known.node_ms().saturating_sub(record.listed_ms)) } else { None }
+
+        // The cluster's `max_ttl` depends on the proposed list. With that value, a proposal could
+        // block itself, and be withdrawn and repeated forever.
+        let interval_ms = self.with_drift_ms(record.max_ttl_ms).saturating_mul(2);
+        let age_ms = known.node_ms().saturating_sub(record.listed_ms);
+        is_current.then_some(interval_ms.saturating_sub(age_ms))
     }
 
     /// Returns whether the named node is reachable and does not belong to another cluster. `stored`

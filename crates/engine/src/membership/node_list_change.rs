@@ -125,8 +125,9 @@ impl MembershipView {
         }
 
         // An older handoff may predate two further changes that led back to the same list.
+        let step_interval = 2 * Duration::from_millis(self.with_drift_ms(stored.max_ttl_ms));
         if let Some(began) = self.lists.handed_off()
-            && self.last_reply() < began + HANDOFF_LIFETIME + 2 * self.quarantine()
+            && self.last_reply() < began + HANDOFF_LIFETIME + step_interval
         {
             return None;
         }

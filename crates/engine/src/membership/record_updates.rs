@@ -49,7 +49,8 @@ impl MembershipView {
             names,
             record,
             age_ms,
-            self.quarantine_ms(),
+            // Proxies can know different values for the cluster, but must agree about this node.
+            self.with_drift_ms(record.max_ttl_ms),
             known.had_our_list(),
         )
     }
@@ -264,7 +265,7 @@ impl MembershipView {
             new.replid = replication.current().replid.clone();
         }
 
-        new.max_ttl_ms = self.due_max_ttl_ms(record);
+        new.max_ttl_ms = self.due_max_ttl_ms(node, record);
 
         debug_assert_eq!(new.seats.len(), new.nodes.len(), "each node needs an incarnation ID");
         debug_assert!(
@@ -348,7 +349,7 @@ impl MembershipView {
         let earlier_ms = record.joining.as_ref().and_then(|joining| joining.ahead_ms);
         let total_ms = step_ms.saturating_add(earlier_ms.unwrap_or_default());
         let ahead_ms = if self.can_scan_locks() {
-            total_ms.saturating_add(self.cluster.drift.drift_ms(total_ms)).min(self.quarantine_ms())
+            self.with_drift_ms(total_ms).min(self.quarantine_ms())
         } else {
             // The locks cannot be extended, so every lease must expire.
             self.quarantine_ms()

@@ -316,7 +316,10 @@ impl MembershipView {
             None => Some(SettingChangeBlocker::OtherProxies),
 
             Some(limit_ms) if limit_ms < settings.stored_max_ttl_ms() => {
-                match settings.lowering_left(self.last_reply()) {
+                let reachable = self.members().filter(|node| self.nodes[*node].is_reachable());
+                let delays = reachable.map(|node| self.lowering_delay(node, limit_ms));
+                let left = settings.lowering_left(self.last_reply());
+                match left.map(|left| delays.fold(left, Duration::max)) {
                     Some(left) if !left.is_zero() => Some(SettingChangeBlocker::Leases(left)),
                     _ => Some(for_nodes),
                 }

@@ -250,6 +250,17 @@ impl MembershipView {
         list.quorum.reached(accepting.count())
     }
 
+    /// Returns whether the node has stopped voting for its previous list since its clock showed
+    /// `earlier_ms`.
+    pub(super) fn has_left_previous_list_since(&self, node: NodeIndex, earlier_ms: u64) -> bool {
+        let Some(record) = self.record(node).filter(|record| !record.before.is_empty()) else {
+            return false;
+        };
+
+        let end_ms = record.listed_ms.saturating_add(self.with_drift_ms(record.max_ttl_ms));
+        earlier_ms < end_ms && end_ms <= self.nodes[node].node_ms()
+    }
+
     /// Returns whether enough nodes of the previous node list store the new one for the change to
     /// take effect.
     fn has_commit_quorum(&self) -> bool {
@@ -271,15 +282,17 @@ impl MembershipView {
         }
 
         let mut ages_ms = Vec::new();
+        let mut max_ttl_ms = 0;
         for (node, record) in self.records() {
             let has_changed =
                 before.contains(&self.cluster.nodes[node]) && is_same(names, &record.nodes);
             if has_changed && (is_decided || self.may_decide_change(node, record)) {
                 ages_ms.push(self.nodes[node].node_ms().saturating_sub(record.listed_ms));
+                max_ttl_ms = max_ttl_ms.max(record.max_ttl_ms);
             }
         }
 
-        let half_wait_ms = if is_half_enough { self.quarantine_ms() } else { u64::MAX };
+        let half_wait_ms = if is_half_enough { self.with_drift_ms(max_ttl_ms) } else { u64::MAX };
         reconfiguration::is_committed(before, &ages_ms, half_wait_ms)
     }
 

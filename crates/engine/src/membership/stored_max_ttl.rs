@@ -7,6 +7,8 @@
 //!
 //! See `docs/design/protocol/reconfiguration.md`, "Changing the maximum TTL".
 
+use std::time::Duration;
+
 use super::MembershipView;
 use crate::nodes::membership_record::MembershipRecord;
 use crate::nodes::reconfiguration::NodeListMatch;
@@ -80,14 +82,32 @@ impl MembershipView {
     }
 
     /// Returns the `max_ttl` that the node with `record` should store now, in milliseconds.
-    pub(super) fn due_max_ttl_ms(&self, record: &MembershipRecord) -> u64 {
+    pub(super) fn due_max_ttl_ms(&self, node: NodeIndex, record: &MembershipRecord) -> u64 {
         if record.joining.is_some() {
             return record.max_ttl_ms.max(self.settings.stored_max_ttl_ms());
         }
         if !self.all_can_record() {
             return record.max_ttl_ms;
         }
-        self.settings.next_max_ttl_ms(record.max_ttl_ms, self.last_reply())
+
+        let next_ms = self.settings.next_max_ttl_ms(record.max_ttl_ms, self.last_reply());
+        let may_lower = self.lowering_delay(node, next_ms).is_zero();
+        if may_lower { next_ms } else { next_ms.max(record.max_ttl_ms) }
+    }
+
+    /// Returns how much longer a list change keeps the node from lowering `max_ttl` to `limit_ms`.
+    ///
+    /// A lower value shortens the wait for the next change, so the previous list's leases must
+    /// expire first. The last of them starts when the node stops voting for that list.
+    pub(super) fn lowering_delay(&self, node: NodeIndex, limit_ms: u64) -> Duration {
+        if mutant!("lowering-hastens-the-next-step") {
+            return Duration::ZERO;
+        }
+
+        let Some(record) = self.record(node) else { return Duration::ZERO };
+        let last_vote_ms = record.listed_ms.saturating_add(self.with_drift_ms(record.max_ttl_ms));
+        let last_expiry_ms = last_vote_ms.saturating_add(self.with_drift_ms(limit_ms));
+        Duration::from_millis(last_expiry_ms.saturating_sub(self.nodes[node].node_ms()))
     }
 
     /// Returns whether every node is reachable and able to store another `max_ttl` now.

@@ -29,6 +29,8 @@ pub const ALL: &[(&str, &str)] = &[
      "after a cluster shrinks from three nodes to two, recovery copies locks from only one node"),
     ("max-ttl-is-lowered-at-once",
      "the stored max_ttl is lowered while leases with a longer TTL are still valid"),
+    ("lowering-hastens-the-next-step",
+     "a lowered max_ttl lets the node list change again while the previous list has valid leases"),
     ("later-block-fails-the-grant",
      "an acquire fails instead of fetching a new fencing token when its token is outdated"),
     ("release-spares-the-next-version",
