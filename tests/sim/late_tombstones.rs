@@ -59,7 +59,12 @@ pub async fn run(stage: ScenarioDriver, released: Released, mode: HoldMode) {
 
     stage.drop_requests(OLD_PROXY, majority, Some(|op| &**op.key() == "redlockd:ended"));
     let old_proxy = stage.world.proxy(OLD_PROXY);
-    _ = stage.without(OLD_PROXY, minority, old_proxy.release(&stale_id, Duration::ZERO)).await;
+    let release = async {
+        _ = old_proxy.release(&stale_id, Duration::ZERO).await;
+        // The tombstone can still be queued behind a slow call, and must be dropped there too.
+        stage.wait(100).await;
+    };
+    stage.without(OLD_PROXY, minority, release).await;
     stage.drop_requests(OLD_PROXY, majority, None);
 
     stage.restart_and_rejoin(majority[0]).await;
