@@ -400,7 +400,11 @@ impl Fault {
                     format_args!("clock steps by {us} us, back: {back}"),
                     Duration::ZERO,
                 );
+                let now = shared.now();
                 let state = &mut *shared.state();
+                if !back {
+                    state.sites[site].unrecorded_step.get_or_insert(now);
+                }
                 state.sites[site].clock.offset_us += if back { -us } else { us };
                 state.set_back += if back { by } else { Duration::ZERO };
             }

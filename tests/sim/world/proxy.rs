@@ -38,7 +38,8 @@ use super::net::SimNode;
 use super::redis_host::{RedisHost, superseding};
 use super::{EU, SharedWorld, World, lock_parts};
 use crate::oracle::history::{
-    Call, ExtraKey, History, LeaseId, RunTime, SlotGrant, SubtreeGrant, ValidityPromise, Wait,
+    Call, ExtraKey, History, LeaseId, RunTime, SlotGrant, SubtreeGrant, UninformedGrant,
+    ValidityPromise, Wait,
 };
 
 /// The timeout for calls to the designated counter.
@@ -75,6 +76,7 @@ async fn run_housekeeping(
 /// One simulated proxy process.
 pub struct Proxy {
     pub number: usize,
+    started_at: RunTime,
     pub gate: ProcessState,
     pub still: ClockFreeze,
     pub coordinator: Arc<NodeGroupRouter>,
@@ -403,6 +405,7 @@ impl Proxy {
         let streams = Mutex::default();
         Arc::new(Self {
             number,
+            started_at: shared.now(),
             gate,
             still,
             coordinator,
@@ -610,6 +613,11 @@ impl Proxy {
                 semaphore: want.name.as_str().to_owned(),
                 slots: want.slots,
             });
+        }
+
+        let steps = state.sites.iter().filter_map(|site| site.unrecorded_step);
+        if let Some(stepped_at) = steps.filter(|at| *at < self.started_at).max() {
+            state.history.uninformed_grants.push(UninformedGrant { lease, stepped_at });
         }
 
         state.history.leases.push(crate::oracle::history::Lease {

@@ -28,6 +28,8 @@ pub struct RedisHost {
     pub is_counter: bool,
     pub replication: super::topology::ReplicationState,
     pub clock: DriftingClock,
+    /// The time of the first forward clock step that the membership record does not show yet.
+    pub unrecorded_step: Option<RunTime>,
     /// Whether the server is running. If not, it refuses all connections.
     pub up: bool,
     /// The time until which the server is paused. Requests queue up until then.
@@ -87,6 +89,7 @@ impl RedisHost {
             number,
             server,
             clock: DriftingClock { offset_us, rate_ppm },
+            unrecorded_step: None,
             up: true,
             is_counter: [size.nodes, 2 * size.nodes + 1].contains(&number),
             replication: Default::default(),
@@ -252,7 +255,10 @@ pub fn execute(
                 let by = deleting_value(batch, &key, &value);
                 Some(KeyRemoval { by, ..removal(wire, now, key, value) })
             }
-            KeyChange::Set { key, .. } if key == RECORD_KEY => {
+            KeyChange::Set { key, value, .. } if key == RECORD_KEY => {
+                if text(&value).contains(" joining=") {
+                    state.sites[wire.site].unrecorded_step = None;
+                }
                 // The receiver is gone once it has seen enough writes.
                 state.record_writers.iter().for_each(|writers| _ = writers.send(wire.proxy));
                 None

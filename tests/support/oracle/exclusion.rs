@@ -10,6 +10,24 @@ use super::Violation;
 use super::history::{HeldInterval, History, Lease};
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
+    find_overlaps(history, |earlier, later| follows_undetectable_step(history, earlier, later))
+}
+
+/// Counts all overlaps, including those that the specification allows.
+pub(super) fn count(history: &History) -> usize {
+    find_overlaps(history, |_, _| false).len()
+}
+
+fn follows_undetectable_step(history: &History, earlier: &Lease, later: &Lease) -> bool {
+    history.uninformed_grants.iter().any(|grant| {
+        let granted = &history.leases[grant.lease];
+        granted.client == later.client
+            && granted.granted_by == later.granted_by
+            && earlier.not_before < grant.stepped_at
+    })
+}
+
+fn find_overlaps(history: &History, is_allowed: impl Fn(&Lease, &Lease) -> bool) -> Vec<Violation> {
     let locks = history.locks();
     let mut by_name: BTreeMap<&str, Vec<(HeldInterval, &Lease)>> = BTreeMap::new();
     for lease in &locks {
@@ -17,19 +35,22 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             by_name.entry(&lease.name).or_default().push((held, lease));
         }
     }
-    by_name.values_mut().flat_map(overlaps).collect()
+    by_name.values_mut().flat_map(|leases| overlaps(leases, &is_allowed)).collect()
 }
 
-fn overlaps(leases: &mut Vec<(HeldInterval, &Lease)>) -> Vec<Violation> {
+fn overlaps(
+    leases: &mut [(HeldInterval, &Lease)],
+    is_allowed: impl Fn(&Lease, &Lease) -> bool,
+) -> Vec<Violation> {
     leases.sort_by_key(|(held, _)| (held.from, held.until));
 
     let mut found = Vec::new();
-    // The latest-ending exclusive lease and the latest-ending shared lease so far.
-    let mut longest: [Option<(HeldInterval, &Lease)>; 2] = [None; 2];
+    let mut valid: Vec<(HeldInterval, &Lease)> = Vec::new();
     for &(held, lease) in leases.iter() {
-        let [exclusive, shared] =
-            longest.map(|longest| longest.filter(|(before, _)| held.from < before.until));
-        if let Some((before, holder)) = exclusive.or(shared.filter(|_| !lease.shared)) {
+        valid.retain(|(before, _)| held.from < before.until);
+
+        let mut conflicts = valid.iter().filter(|(_, holder)| !(holder.shared && lease.shared));
+        if let Some((before, holder)) = conflicts.find(|(_, holder)| !is_allowed(holder, lease)) {
             let what = format!(
                 "{}: {} holds it from {:?} to {:?} (token {:?}), {} from {:?} to {:?} (token {:?})",
                 lease.name,
@@ -45,10 +66,7 @@ fn overlaps(leases: &mut Vec<(HeldInterval, &Lease)>) -> Vec<Violation> {
             found.push(Violation { invariant: "exclusion", what });
         }
 
-        let longest = &mut longest[usize::from(lease.shared)];
-        if longest.is_none_or(|(before, _)| before.until < held.until) {
-            *longest = Some((held, lease));
-        }
+        valid.push((held, lease));
     }
 
     found

@@ -261,6 +261,14 @@ pub struct UninformedRestart {
     pub highest_token: u64,
 }
 
+/// A grant by a proxy that started after a forward clock step, while no other proxy had recorded the
+/// step (`docs/design/protocol/membership.md`, "Clock steps").
+#[derive(Clone, Copy, Debug)]
+pub struct UninformedGrant {
+    pub lease: LeaseId,
+    pub stepped_at: RunTime,
+}
+
 /// The complete record of one test run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
@@ -296,6 +304,8 @@ pub struct History {
     pub recoveries: Vec<RecoveryCheck>,
     /// The only events after which tokens may decrease.
     pub uninformed_restarts: Vec<UninformedRestart>,
+    /// The only grants that may overlap a lease from before a clock step.
+    pub uninformed_grants: Vec<UninformedGrant>,
     /// All injected faults.
     pub faults: Vec<Fault>,
     /// The number of completed prefix migrations.

@@ -91,5 +91,5 @@ pub fn stale_writes_accepted(history: &History) -> usize {
 
 /// Counts the cases in which two clients held conflicting leases at the same time.
 pub fn overlaps(history: &History) -> usize {
-    exclusion::check(history).len()
+    exclusion::count(history)
 }

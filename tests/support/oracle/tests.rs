@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::history::{
     Call, ExtraKey, Fault, HeldInterval, History, KeyRemoval, Lease, LeaseDenial, LeftoverKey,
     MinimumHold, ObservedEvent, ObservedEventKind, RecoveryCheck, SlotGrant, StaleLockIdUse,
-    SubtreeGrant, UninformedRestart, ValidityPromise, Wait, Write,
+    SubtreeGrant, UninformedGrant, UninformedRestart, ValidityPromise, Wait, Write,
 };
 use super::{Assumptions, Violation, check_history, overlaps, stale_writes_accepted};
 
@@ -601,4 +601,18 @@ fn missing_session_events_are_allowed_if_the_proxy_or_client_paused() {
             "the client received events again"
         );
     }
+}
+
+#[test]
+fn an_uninformed_grant_may_overlap_only_a_lease_from_before_the_clock_step() {
+    let leases = vec![lease("one", 1, 10, 100), lease("two", 2, 50, 80), lease("three", 3, 85, 90)];
+    let after_step = |ms| History {
+        leases: leases.clone(),
+        uninformed_grants: vec![UninformedGrant { lease: 1, stepped_at: at(ms) }],
+        ..History::default()
+    };
+
+    assert_eq!(check_history(&after_step(5), Assumptions::Guarded).len(), 2);
+    assert_eq!(check_history(&after_step(40), Assumptions::Guarded).len(), 1);
+    assert_eq!(overlaps(&after_step(40)), 2);
 }
