@@ -158,7 +158,7 @@ def _check(arguments: str, *rows: tuple[str, Callable[[str], str]]) -> Check:
 
 CHECKS = (
     _check(
-        "prove-restarts",
+        "prove-restarts RESTARTS=100",
         ("Five nodes without persistence are killed and restarted in turn.", partial(_resync, 10_000)),
         ("The same, with many more locks.", partial(_resync, 1_000_000)),
         ("Three of five nodes repeatedly lose their data within one lease's lifetime.", _majority),
@@ -202,11 +202,11 @@ CHECKS = (
         ("Every client uses one HAProxy address in TCP mode, through a partition and rolling restarts.", _haproxy),
     ),
     _check(
-        "prove-groups DURATION=30m",
+        "prove-groups DURATION=10m",
         ("Prefixes migrate under load. During each migration, one node is replaced and one proxy restarts.", _groups),
     ),
     _check(
-        "prove-cluster DURATION=30m",
+        "prove-cluster DURATION=10m",
         ("All lock types run on a Redis Cluster, through failovers, killed primaries and slot moves.", _cluster),
     ),
     _check("prove-counter", ("The counter server is flushed, restored from an old snapshot or replaced.", _counter)),
@@ -237,7 +237,7 @@ CHECKS = (
         ("Two proxies use each [imitation and compatible server](#imitations-of-managed-services).", _services),
     ),
     _check(
-        "soak DURATION=30m",
+        "soak DURATION=5m",
         (
             "All lock types run under [random faults](../tests/README.md#faults-on-real-servers), "
             "with one node group for each fencing counter.",
