@@ -21,6 +21,10 @@ pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
     let servers = Servers::with_first_proxy(&program, cluster, first).await;
     let mut fixture = ScenarioFixture::with_servers(servers, program);
 
+    // On a busy machine, the first call of a JVM can take a whole TTL.
+    fixture.driver.lock(4, "warm-up", json!({"ttl": LONG_MS})).await;
+    fixture.driver.release(4, "released").await;
+
     let mut other = fixture.servers.second.client().await;
     let busy = granted(&mut other, setup_request("busy")).await;
     let token = fixture.driver.lock(1, "a", json!({"ttl": TTL_MS})).await;
