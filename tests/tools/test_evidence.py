@@ -59,6 +59,14 @@ class Evidence(unittest.TestCase):
 
         self.assertEqual(self.calls(), ["c", "a", "b"])
 
+    def test_a_checkout_without_logs_keeps_the_other_rows_of_the_same_code(self) -> None:
+        self.update("chunks")
+        shutil.rmtree(self.root / "target/evidence")
+
+        self.update("single")
+
+        self.assertIn("| Chunks | 1,200 |\n| Single | 600 |", self.page())
+
     def test_results_of_other_code_are_not_reused(self) -> None:
         self.update()
         self.write("src/new.rs", "new")

@@ -9,7 +9,7 @@ from .results import Results
 
 
 def render(page: str, tables: Sequence[Table], results: Results) -> str:
-    """Returns `page` with the stored results of the current code, and no others."""
+    """Returns `page` with the stored or already published results of the current code, and no others."""
     manifest = (results.root / "Cargo.toml").read_text(encoding="utf-8")
     version = re.findall(r'^version = "(.+)"', manifest, re.MULTILINE)[0]
     origin = f"`make evidence` wrote this table for version {version} (code hash `{results.code_hash}`)."
@@ -17,7 +17,8 @@ def render(page: str, tables: Sequence[Table], results: Results) -> str:
     for table in tables:
         start, end = locate(page, table)
         caption = textwrap.fill(f"{origin} {table.note}", width=100)
-        page = f"{page[:start]}\n{caption}\n\n{_format_table(table, results)}\n{page[end:]}"
+        published = _published_rows(page[start:end], results.code_hash)
+        page = f"{page[:start]}\n{caption}\n\n{_format_table(table, results, published)}\n{page[end:]}"
     return page
 
 
@@ -31,17 +32,30 @@ def locate(page: str, table: Table) -> tuple[int, int]:
     return match.span(1)
 
 
-def _format_table(table: Table, results: Results) -> str:
+def _published_rows(text: str, code_hash: str) -> list[list[str]]:
+    """Returns the cells below a table's header, or nothing if the table is of other code."""
+    if f"`{code_hash}`" not in text:
+        return []
+    return [row.split(" | ") for row in re.findall(r"^\| (.*) \|$", text, re.MULTILINE)[2:]]
+
+
+def _format_table(table: Table, results: Results, published: list[list[str]]) -> str:
     width = len(table.columns)
     rows = [list(table.columns), ["---"] * width]
     for check in table.checks:
-        rows += [cells + [""] * (width - len(cells)) for cells in _rows(check, results)]
+        rows += [cells + [""] * (width - len(cells)) for cells in _rows(check, results, published)]
     return "".join(f"| {' | '.join(cells)} |\n" for cells in rows)
 
 
-def _rows(check: Check, results: Results) -> list[list[str]]:
+def _rows(check: Check, results: Results, published: list[list[str]]) -> list[list[str]]:
     if not results.pending(check):
         return results.rows(check)
+    if results.has_failed(check):
+        return [[*row.labels, "**Failed**"] for row in check.rows]
 
-    state = "**Failed**" if results.has_failed(check) else "Not run"
-    return [[*row.labels, state] for row in check.rows]
+    # Another checkout of the same code may have the logs.
+    rows = []
+    for row in check.rows:
+        matches = (cells for cells in published if cells[: len(row.labels)] == list(row.labels))
+        rows.append(next(matches, [*row.labels, "Not run"]))
+    return rows
