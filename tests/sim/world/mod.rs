@@ -131,6 +131,8 @@ pub struct SharedWorld {
 }
 
 pub struct WorldState {
+    /// The start time of the latest process of each proxy.
+    pub proxy_starts: BTreeMap<usize, RunTime>,
     rng: StdRng,
     pub history: History,
     /// All servers: the lock nodes, the designated counter, and then one spare server for each.
@@ -269,6 +271,7 @@ impl World {
             dns: vec![(0..2 * size.nodes + 2).collect(); size.proxies],
             routes: vec![vec![NetworkRoute::usual(size.latency); 2 * size.nodes + 2]; size.proxies],
             register: FencedRegisters::default(),
+            proxy_starts: BTreeMap::new(),
             landed: BTreeMap::new(),
             revoked: BTreeSet::new(),
             ending: BTreeSet::new(),

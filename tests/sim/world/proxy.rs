@@ -76,7 +76,6 @@ async fn run_housekeeping(
 /// One simulated proxy process.
 pub struct Proxy {
     pub number: usize,
-    started_at: RunTime,
     pub gate: ProcessState,
     pub still: ClockFreeze,
     pub coordinator: Arc<NodeGroupRouter>,
@@ -401,11 +400,13 @@ impl Proxy {
         let sessions = SessionManager::new(coordinator.clone(), admission.clone());
         tokio::spawn(run_housekeeping(coordinator.clone(), shared.clone(), gate.clone()));
 
+        let now = shared.now();
+        shared.state().proxy_starts.insert(number, now);
+
         let open = Mutex::default();
         let streams = Mutex::default();
         Arc::new(Self {
             number,
-            started_at: shared.now(),
             gate,
             still,
             coordinator,
@@ -616,7 +617,7 @@ impl Proxy {
         }
 
         let steps = state.sites.iter().filter_map(|site| site.unrecorded_step);
-        if let Some(stepped_at) = steps.filter(|at| *at < self.started_at).max() {
+        if let Some(stepped_at) = steps.filter(|at| *at < state.proxy_starts[&self.number]).max() {
             state.history.uninformed_grants.push(UninformedGrant { lease, stepped_at });
         }
 

@@ -28,7 +28,7 @@ pub struct RedisHost {
     pub is_counter: bool,
     pub replication: super::topology::ReplicationState,
     pub clock: DriftingClock,
-    /// The time of the first forward clock step that the membership record does not show yet.
+    /// The time of the first forward clock step that no proxy has recorded or had time to record.
     pub unrecorded_step: Option<RunTime>,
     /// Whether the server is running. If not, it refuses all connections.
     pub up: bool,
@@ -205,6 +205,10 @@ pub fn execute(
     } else {
         site.server.answer(clock, request)
     };
+
+    // A proxy that has run since before a clock step must record it within a second.
+    let started_at = state.proxy_starts[&wire.proxy];
+    site.unrecorded_step.take_if(|at| started_at < *at && *at + RunTime::from_secs(1) < now);
 
     // The requests determine the replies, and a checksum is much faster than formatting both.
     state.history.note(now, format_args!("{} {:08x}", wire.label(), crc32fast::hash(request)));
