@@ -17,7 +17,7 @@ def render(page: str, tables: Sequence[Table], results: Results) -> str:
     for table in tables:
         start, end = locate(page, table)
         caption = textwrap.fill(f"{origin} {table.note}", width=100)
-        published = _published_rows(page[start:end], results.code_hash)
+        published = _published_rows(page[start:end], caption, table)
         page = f"{page[:start]}\n{caption}\n\n{_format_table(table, results, published)}\n{page[end:]}"
     return page
 
@@ -32,9 +32,9 @@ def locate(page: str, table: Table) -> tuple[int, int]:
     return match.span(1)
 
 
-def _published_rows(text: str, code_hash: str) -> list[list[str]]:
-    """Returns the cells below a table's header, or nothing if the table is of other code."""
-    if f"`{code_hash}`" not in text:
+def _published_rows(text: str, caption: str, table: Table) -> list[list[str]]:
+    """Returns the cells below a table's header, or nothing if its code, seeds or columns differ."""
+    if f"{caption}\n\n| {' | '.join(table.columns)} |\n" not in text:
         return []
     return [row.split(" | ") for row in re.findall(r"^\| (.*) \|$", text, re.MULTILINE)[2:]]
 
