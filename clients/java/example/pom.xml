@@ -25,7 +25,7 @@
     <dependency>
       <groupId>redlockd</groupId>
       <artifactId>redlockd-shedlock</artifactId>
-      <version>0.1.6</version>
+      <version>0.1.7</version>
     </dependency>
   </dependencies>
 

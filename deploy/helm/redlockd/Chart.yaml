@@ -1,5 +1,5 @@
 apiVersion: v2
 name: redlockd
 description: redlockd proxies in front of an existing Redis
-version: 0.1.6
-appVersion: 0.1.6
+version: 0.1.7
+appVersion: 0.1.7
