@@ -11,7 +11,8 @@ from . import ROOT
 from .record import HEADER
 
 RECORDS = ROOT / "clients/node/test/compatibility"
-COMMENT_OR_BLANK = re.compile(r" *(/?\*|//|$)")
+# A compiler directive does not count as a comment.
+COMMENT_OR_BLANK = re.compile(r" *(/?\*|//(?! @ts-)|$)")
 EXPORTED_TYPE = re.compile(r"export (?:class|interface|type) (\w+)")
 
 
@@ -42,7 +43,7 @@ def _check_module(module: str, declarations: list[str]) -> Iterator[str]:
     for name in EXPORTED_TYPE.findall("\n".join(declarations)):
         new = f"{alias}.{name}"
         old = f"Old{new}"
-        if name.endswith("Options"):
+        if name.endswith(("Options", "Settings", "Stage")):
             # Options must accept everything that they did.
             yield f"  Assignable<{old}, {new}>, None<Removed<{old}, {new}>>,"
         else:

@@ -154,6 +154,7 @@ innr public final static Builder
 intf java.lang.AutoCloseable
 meth public <%0 extends java.lang.Exception> void lead(java.lang.String,redlockd.LockOptions,redlockd.LeaderWork<{%%0}>) throws {%%0},java.lang.InterruptedException
 meth public <%0 extends java.lang.Object, %1 extends java.lang.Exception> {%%0} withLock(java.lang.String,redlockd.LockOptions,redlockd.LockedWork<{%%0},{%%1}>) throws {%%1},java.lang.InterruptedException
+meth public boolean forceRelease(java.lang.String) throws java.lang.InterruptedException
 meth public java.util.Optional<java.lang.String> leader(java.lang.String) throws java.lang.InterruptedException
 meth public java.util.Optional<redlockd.Lease> tryLock(java.lang.String) throws java.lang.InterruptedException
 meth public java.util.Optional<redlockd.Lease> tryLock(java.lang.String,redlockd.LockOptions) throws java.lang.InterruptedException

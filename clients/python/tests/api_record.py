@@ -17,7 +17,7 @@ from typing import Any
 import griffe
 
 RECORD = Path(__file__).with_name("api.json")
-PUBLIC_MODULES = ("redlockd", "redlockd.aio", "redlockd.schedule", "redlockd.testing")
+PUBLIC_MODULES = ("redlockd", "redlockd.aio", "redlockd.redis_py", "redlockd.schedule", "redlockd.testing")
 
 #: The kind of each public name. A function also has the name, kind and default of each parameter.
 Api = dict[str, list[Any]]

@@ -33,6 +33,8 @@ func (*Client) Format(to fmt.State, _ rune) { panic(0) }
 
 func (*Client) Close() { panic(0) }
 
+func (*Client) ForceRelease(ctx context.Context, name string) (wasHeld bool, err error) { panic(0) }
+
 func (*Client) Lead(ctx context.Context, name string, options Options, work func(context.Context, *Lease) error) error {
 	panic(0)
 }
