@@ -57,10 +57,10 @@ prove-restarts:
 	$(call prove,restarts::a_majority,RESTARTS=100)
 	RESTARTS=100 MUTANT=quarantine-ignored $(LONG_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --include-ignored --nocapture
 
-## prove-upgrade: Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c')
+## prove-upgrade: Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c 2856f8f6')
 # Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then
 # checks that both versions serve each other's leases, and compares their Redis command counts.
-prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c)
+prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c 2856f8f6)
 prove-upgrade:
 	@set -e; for from in $(FROM); do \
 	  commit=$$(git rev-parse --verify --short=7 "$$from^{commit}"); \

@@ -7,7 +7,7 @@ from .model import Check, Row, Table
 from .parsing import DURATION, figures, find_all, totals
 
 #: The commit from which the proxies are upgraded.
-PREVIOUS_RELEASE = "9f123b5c"
+PREVIOUS_RELEASE = "2856f8f6"
 
 ROLLING_SUMMARY = r"(\d+) restarts in \d+ s: (\d+) pairs of \d+ that were due, 0 calls failed"
 PERCENTILES = rf"median {DURATION}, 99 % {DURATION}, longest {DURATION}, of [1-9]\d*"
