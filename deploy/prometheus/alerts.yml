@@ -238,6 +238,19 @@ groups:
             evicted lock can be granted again. Under wait, the node loses its vote. First step: give
             Redis more memory, or move the locks to a server with maxmemory-policy noeviction.
 
+      - alert: RedlockManyLongHolds
+        expr: max by (job, group) (redlock_group_hold_index_entries) > 75000
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node group {{ $labels.group }} is approaching its limit of long holds
+          description: >-
+            A node lists {{ $value }} long holds, and refuses new ones at 100000. They include
+            drop-in locks with a timeout above limits.max_ttl. First step: find them with `redlockd
+            list`. Release them, shorten their timeouts, raise limits.max_ttl, or spread their names
+            over node groups.
+
       - alert: RedlockNodeSlow
         expr: >-
           1 - rate(redlock_node_request_duration_seconds_bucket{op="batch",le="0.5"}[2m])

@@ -613,6 +613,31 @@ tests:
                 step: check whether a job ran twice, and read the Redis log for the cause.
       - { eval_time: 11m, alertname: RedlockNodeResumed, exp_alerts: [] }
 
+  - name: "RedlockManyLongHolds: fires once per group above three quarters of the limit"
+    interval: 1m
+    input_series:
+      - series: 'redlock_group_hold_index_entries{job="redlockd",instance="p1:9464",group="default"}'
+        values: '75000x4 80000x3 50000'
+      - series: 'redlock_group_hold_index_entries{job="redlockd",instance="p2:9464",group="default"}'
+        values: '75000x4 79000x3 50000'
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RedlockManyLongHolds, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: RedlockManyLongHolds
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              group: default
+              severity: warning
+            exp_annotations:
+              summary: Node group default is approaching its limit of long holds
+              description: >-
+                A node lists 80000 long holds, and refuses new ones at 100000. They include drop-in
+                locks with a timeout above limits.max_ttl. First step: find them with `redlockd
+                list`. Release them, shorten their timeouts, raise limits.max_ttl, or spread their
+                names over node groups.
+      - { eval_time: 9m, alertname: RedlockManyLongHolds, exp_alerts: [] }
+
   - name: "RedlockNodeEvicting: fires for 10 minutes after a new eviction"
     interval: 1m
     input_series:

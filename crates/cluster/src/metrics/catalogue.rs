@@ -152,6 +152,12 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "Number of Redis nodes in the stored node list, for each group.",
     ),
     (
+        "redlock_group_hold_index_entries",
+        MetricKind::Gauge,
+        "Entries in the largest hold index of the group's nodes, as of this proxy's last repair of \
+         long holds.",
+    ),
+    (
         "redlock_tasks",
         MetricKind::Gauge,
         "Background tasks that are currently acquiring a lock or cleaning up after an attempt.",

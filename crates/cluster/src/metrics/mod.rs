@@ -203,6 +203,7 @@ pub struct Metrics {
     quorum_margin: Gauge,
     margins: Vec<(Arc<str>, Gauge)>,
     group_nodes: Vec<(Arc<str>, Gauge)>,
+    hold_index_entries: Vec<(Arc<str>, Gauge)>,
     tasks: GaugeContribution,
     inflight: Gauge,
     tokens: Counter,
@@ -277,6 +278,7 @@ impl Metrics {
             quorum_margin: gauge!("redlock_quorum_margin"),
             margins: gauge_per_group("redlock_group_quorum_margin", groups),
             group_nodes: gauge_per_group("redlock_group_nodes", groups),
+            hold_index_entries: gauge_per_group("redlock_group_hold_index_entries", groups),
             tasks: GaugeContribution::new(gauge!("redlock_tasks")),
             inflight: gauge!("redlock_inflight_requests"),
             tokens: counter!("redlock_fencing_tokens_total"),
@@ -447,6 +449,14 @@ impl Metrics {
             if **name == *group {
                 gauge.set(nodes as f64);
             }
+        }
+    }
+
+    /// Sets the number of entries in the largest hold index of the nodes of `group`.
+    pub(crate) fn hold_index_entries(&self, group: &str, entries: usize) {
+        if let Some((_, gauge)) = self.hold_index_entries.iter().find(|(name, _)| **name == *group)
+        {
+            gauge.set(entries as f64);
         }
     }
 
