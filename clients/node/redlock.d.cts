@@ -3,13 +3,62 @@
  * needs the package `redlock`, whose `Lock` and error classes it exports unchanged.
  */
 
-// @ts-ignore The library has a CommonJS build, but declares its types only as an ES module.
-import LibraryRedlock, * as library from "redlock";
+import type { EventEmitter } from "node:events";
+
+// @ts-ignore The library's `exports` hide its types under `node16`, `nodenext` and `bundler`.
+import type * as library from "redlock";
 
 import type { Client } from "./index.cjs";
 
-// @ts-ignore As above.
-export { ClientExecutionResult, ExecutionError, ExecutionResult, ExecutionStats, ResourceLockedError, Settings } from "redlock";
+/**
+ * The library's class if the project can resolve its types, and otherwise `InheritedMembers`. It has
+ * private members, so only a subclass is assignable to it.
+ */
+// @ts-ignore As above. The project may also have the types of version 4.
+type LibraryRedlock = [unknown] extends [library.ExecutionStats] ? InheritedMembers : library.default;
+type RedisClient = LibraryRedlock["clients"] extends Set<infer Redis> ? Redis : never;
+type ScriptName = "acquireScript" | "extendScript" | "releaseScript";
+type CustomScripts = { readonly [Name in ScriptName]?: string | ((script: string) => string) };
+
+interface InheritedMembers extends EventEmitter {
+  readonly clients: Set<any>;
+  readonly settings: Settings;
+  readonly scripts: Readonly<Record<ScriptName, { value: string; hash: string }>>;
+  release(lock: Lock, settings?: Partial<Settings>): Promise<ExecutionResult>;
+  quit(): Promise<void>;
+}
+
+declare const LibraryRedlock: Omit<typeof EventEmitter, "prototype"> & (new () => LibraryRedlock);
+
+/** The type of `Lock.redlock`. */
+type LockIssuer = LibraryRedlock extends { acquire: unknown } ? LibraryRedlock : Redlock;
+
+/** The library's settings. Times are in milliseconds. */
+export interface Settings {
+  readonly driftFactor: number;
+  readonly retryCount: number;
+  readonly retryDelay: number;
+  readonly retryJitter: number;
+  readonly automaticExtensionThreshold: number;
+}
+
+export type ClientExecutionResult = { client: RedisClient } & ({ vote: "for"; value: number } | { vote: "against"; error: Error });
+
+/** The votes of one attempt. redlockd's result appears as a unanimous vote. */
+export type ExecutionStats = Readonly<{ membershipSize: number; quorumSize: number; votesFor: Set<RedisClient>; votesAgainst: Map<RedisClient, Error> }>;
+
+type Attempts = readonly Promise<ExecutionStats>[];
+
+export type ExecutionResult = { attempts: Attempts };
+
+export class ExecutionError extends Error {
+  constructor(message: string, attempts: Attempts);
+  readonly attempts: Attempts;
+}
+
+export class ResourceLockedError extends Error {
+  constructor(message: string);
+}
 
 /**
  * The locks that a worker takes: the library's, both, or redlockd's. Workers in `redis` and in
@@ -30,15 +79,20 @@ export interface MigrationSettings {
   client?: Client;
 }
 
-export class Lock extends library.Lock {
+export class Lock {
+  constructor(redlock: LibraryRedlock, resources: string[], value: string, attempts: Attempts, expiration: number);
+  readonly redlock: LockIssuer;
+  readonly resources: string[];
+  readonly value: string;
+  readonly attempts: Attempts;
+  expiration: number;
   /** The fencing token, which an extension keeps. Absent in the stage `redis`. */
   readonly fencingToken?: number;
   extend(duration: number): Promise<Lock>;
+  release(): Promise<ExecutionResult>;
 }
 
-export type RedlockAbortSignal = library.RedlockAbortSignal & Pick<Lock, "fencingToken">;
-
-type LibraryArguments = ConstructorParameters<typeof LibraryRedlock>;
+export type RedlockAbortSignal = AbortSignal & { error?: Error } & Pick<Lock, "fencingToken">;
 
 /**
  * The library's class, with the same arguments, results and errors. If redlockd refuses a call or
@@ -50,22 +104,22 @@ export class Redlock extends LibraryRedlock {
    * so keep them in every stage. Throws `Invalid` for a missing stage or namespace, and for custom
    * scripts outside the stage `redis`.
    */
-  constructor(clients: LibraryArguments[0], settings?: Partial<library.Settings> & MigrationSettings, scripts?: LibraryArguments[2]);
+  constructor(clients: Iterable<RedisClient>, settings?: Partial<Settings> & MigrationSettings, scripts?: CustomScripts);
 
   /**
    * Locks the resources for `duration`, and waits up to `retryCount` times `retryDelay` for them.
    * Rejects with `Invalid` for more than 64 resources, for several resources beyond the proxy's
    * `limits.max_ttl`, and for a duration beyond its `limits.max_hold`.
    */
-  acquire(resources: string[], duration: number, settings?: Partial<library.Settings>): Promise<Lock>;
+  acquire(resources: string[], duration: number, settings?: Partial<Settings>): Promise<Lock>;
 
   /**
    * Moves the end of a lock of this process to `duration` from now. Beyond `limits.max_ttl`, a
    * worker thread renews the lock. If that fails, `expiration` becomes 0 and `error` is emitted.
    */
-  extend(existing: library.Lock, duration: number, settings?: Partial<library.Settings>): Promise<Lock>;
+  extend(existing: Lock, duration: number, settings?: Partial<Settings>): Promise<Lock>;
 
-  using<T>(resources: string[], duration: number, settings: Partial<library.Settings>, routine?: (signal: RedlockAbortSignal) => Promise<T>): Promise<T>;
+  using<T>(resources: string[], duration: number, settings: Partial<Settings>, routine?: (signal: RedlockAbortSignal) => Promise<T>): Promise<T>;
   using<T>(resources: string[], duration: number, routine: (signal: RedlockAbortSignal) => Promise<T>): Promise<T>;
 
   /**

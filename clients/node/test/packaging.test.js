@@ -12,6 +12,10 @@ import { Program, folder, mock, until } from "./support.js";
 
 const require = createRequire(import.meta.url);
 const { buildSync } = require("esbuild");
+const ts = require("typescript");
+
+/** Each resolution mode of TypeScript, with a `module` option and the file extensions that suit it. */
+const RESOLUTION_MODES = [["node10", "commonjs", ["ts"]], ["node16", "node16", ["cts", "mts"]], ["nodenext", "nodenext", ["cts", "mts"]], ["bundler", "esnext", ["ts"]]];
 
 /** A program that takes a lock and blocks its event loop until standard input closes. */
 const BODY = `redlockd.using("a", { ttl: 600 }, () => { fs.readFileSync(0); }).then(() => console.log("done"));`;
@@ -82,4 +86,18 @@ test("the installed package", async (t) => {
     fs.symlinkSync(join(require.resolve("redlock"), "../../.."), file("node_modules/redlock"));
     assert.equal(await new Program(t, process.execPath, [file("drop-in.mjs")]).ended, 0);
   });
+
+  for (const [moduleResolution, module, extensions] of RESOLUTION_MODES) {
+    await t.test(`has types under ${moduleResolution}`, () => {
+      const roots = extensions.map((extension) => file(`program.${extension}`));
+      for (const root of roots) fs.copyFileSync(new URL("types/installed.ts", import.meta.url), root);
+      const typeRoots = [join(require.resolve("@types/node/package.json"), "../..")];
+      const settings = { moduleResolution, module, strict: true, target: "es2022", lib: ["es2022"], typeRoots, types: ["node"] };
+      const program = ts.createProgram(roots, ts.convertCompilerOptionsFromJson(settings, file(".")).options);
+
+      const ownFiles = program.getSourceFiles().filter(({ fileName }) => roots.includes(fileName) || fileName.includes("/node_modules/redlockd/"));
+      const problems = ownFiles.flatMap((source) => ts.getPreEmitDiagnostics(program, source));
+      assert.equal(ts.formatDiagnostics(problems, ts.createCompilerHost({})), "");
+    });
+  }
 });
