@@ -27,12 +27,14 @@ wasReceived&&listeners.some(listener=>listener!==onSignal);if(isNeeded&&listener
 if(isNeeded)emitter.prependOnceListener(signal,onSignal)};emitter.on("newListener",event=>{if(STOP_SIGNALS.includes(event))Promise.resolve(event).then(placeListener)});
 emitter.on("removeListener",event=>{if(STOP_SIGNALS.includes(event)&&emitter.listeners(event).every(listener=>listener===onSignal))placeListener(event)});STOP_SIGNALS.
 forEach(placeListener);return()=>{if(record.wasReceived&&!isStopping){record={wasReceived:false};STOP_SIGNALS.forEach(placeListener)}return record}}var watchStopSignals=()=>(emitter[WATCHER]??=
-startWatcher())();var running=new Map;var enclosing=new import_node_async_hooks.AsyncLocalStorage;async function runJob(held2,work){running.set(held2,watchStopSignals());try{return await enclosing.
-run([...enclosing.getStore()??[],held2].filter(job=>running.has(job)),work)}finally{running.delete(held2);if(running.size===0)enclosing.disable()}}function isInsideJob(held2){
-if((0,import_node_async_hooks.executionAsyncResource)()?.constructor?.name==="Signal")return false;return running.has(held2)&&Boolean(enclosing.getStore()?.includes(
-held2))}function interruptRunningJobs(){for(const held2 of running.keys())held2.isInterrupted=true}function failRunningJobs(code){for(const[held2,signals]of running){
-const hasSucceeded=Number(code)===0&&!held2.isInterrupted&&!signals.wasReceived;if(!held2.hasUndecidedPeriod||hasSucceeded)continue;held2.lose("the process is e\
-xiting",0);held2.hasFailed=true;held2.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
+startWatcher())();var running=new Map;var enclosing=new import_node_async_hooks.AsyncLocalStorage;var atUncaughtException=new WeakSet;async function runJob(held2,work){running.set(
+held2,watchStopSignals());try{return await enclosing.run([...enclosing.getStore()??[],held2].filter(job=>running.has(job)),work)}finally{running.delete(held2);if(running.
+size===0)enclosing.disable()}}function isInsideJob(held2){if((0,import_node_async_hooks.executionAsyncResource)()?.constructor?.name==="Signal")return false;return running.
+has(held2)&&Boolean(enclosing.getStore()?.includes(held2))}function interruptRunningJobs(){for(const held2 of running.keys())held2.isInterrupted=true}function recordUncaughtException(){
+for(const held2 of running.keys())atUncaughtException.add(held2);if(running.size>0)enclosing.enterWith([])}var isEmergencyExit=held2=>(process.connected===false||
+atUncaughtException.has(held2))&&!isInsideJob(held2);function failRunningJobs(code){for(const[held2,signals]of running){const hasSucceeded=Number(code)===0&&!held2.
+isInterrupted&&!signals.wasReceived&&!isEmergencyExit(held2);if(!held2.hasUndecidedPeriod||hasSucceeded)continue;held2.lose("the process is exiting",0);held2.hasFailed=
+true;held2.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
 "the work must not be or return a generator, which would run after the release; call `lock` inside the generator")}}function blockArguments(options={},work){if(typeof options===
 "function"&&work===void 0)[options,work]=[{},options];if(typeof work!=="function")throw new import_error_classes.Invalid("the work must be a function; pass the \
 name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held2,work,stopSignal){const lock2=new Lease(held2,stopSignal);
@@ -241,8 +243,8 @@ const details=failureDetails(error);const mayHaveRun="spec"in call?!details.isRe
 post({...call.task,first});else if(!this.#isClosed)this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId})}#withdraw({spec,
 request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
 return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
-watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===
-0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
+watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs).on("uncaughtExceptionMonitor",recordUncaughtException);hooks.
+add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs).off("uncaughtExceptionMonitor",recordUncaughtException)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
 this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.#isShared=Boolean(spec.shared);this.#periodEnd=
 spec.atMostEvery?Date.now()+spec.atMostEvery:0}get signal(){return this.#loss.signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)
 this.lose("it expired");return!this.#isLost}get loss(){return!this.isValid&&this.#isLost?this.signal.reason:void 0}get hasUndecidedPeriod(){return this.#periodEnd>

@@ -1,7 +1,7 @@
 // Lets worker threads clean up after cancelled acquires and unfinished jobs before the process exits.
 
 import { CLEANUP_TIMEOUT } from "./cleanup.js";
-import { failRunningJobs, interruptRunningJobs } from "./running-jobs.js";
+import { failRunningJobs, interruptRunningJobs, recordUncaughtException } from "./running-jobs.js";
 import { watchStopSignals } from "./stop-signals.js";
 
 /**
@@ -34,10 +34,10 @@ function runHooks(code) {
 export function onProcessExit(hook) {
   watchStopSignals();
   // An empty event loop also exits with 0, but the work that still waits then has not finished.
-  if (hooks.size === 0) process.on("exit", runHooks).on("beforeExit", interruptRunningJobs);
+  if (hooks.size === 0) process.on("exit", runHooks).on("beforeExit", interruptRunningJobs).on("uncaughtExceptionMonitor", recordUncaughtException);
   hooks.add(hook);
   return () => {
     hooks.delete(hook);
-    if (hooks.size === 0) process.off("exit", runHooks).off("beforeExit", interruptRunningJobs);
+    if (hooks.size === 0) process.off("exit", runHooks).off("beforeExit", interruptRunningJobs).off("uncaughtExceptionMonitor", recordUncaughtException);
   };
 }

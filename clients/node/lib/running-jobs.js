@@ -14,6 +14,11 @@ const running = new Map();
  * @type {AsyncLocalStorage<HeldLock[]>}
  */
 const enclosing = new AsyncLocalStorage();
+/**
+ * The jobs that were running when an exception went uncaught.
+ * @type {WeakSet<HeldLock>}
+ */
+const atUncaughtException = new WeakSet();
 
 /**
  * Runs the work of the outermost block of `held`.
@@ -45,13 +50,27 @@ export function interruptRunningJobs() {
   for (const held of running.keys()) held.isInterrupted = true;
 }
 
+/** Records an uncaught exception, before the program's handlers run. */
+export function recordUncaughtException() {
+  for (const held of running.keys()) atUncaughtException.add(held);
+  // The handlers would otherwise count as part of the work that threw.
+  if (running.size > 0) enclosing.enterWith([]);
+}
+
+/**
+ * Returns whether the exit follows a lost IPC channel or an uncaught exception, as that of a cluster
+ * worker does. Work can survive both, so its own exit does not count.
+ * @param {HeldLock} held
+ */
+const isEmergencyExit = (held) => (process.connected === false || atUncaughtException.has(held)) && !isInsideJob(held);
+
 /**
  * Releases the jobs that the exit cuts short as failed. With code 0, those are the interrupted ones.
  * @param {number} code the exit code
  */
 export function failRunningJobs(code) {
   for (const [held, signals] of running) {
-    const hasSucceeded = Number(code) === 0 && !held.isInterrupted && !signals.wasReceived;
+    const hasSucceeded = Number(code) === 0 && !held.isInterrupted && !signals.wasReceived && !isEmergencyExit(held);
     if (!held.hasUndecidedPeriod || hasSucceeded) continue;
     held.lose("the process is exiting", 0);
     held.hasFailed = true;

@@ -5,7 +5,7 @@ import fs from "node:fs";
 import { test } from "node:test";
 
 import { withoutOptions } from "../lib/start-worker.js";
-import { folder, mock, script, until } from "./support.js";
+import { Program, folder, mock, script, until } from "./support.js";
 
 const SIGTERM = "process.kill(process.pid); await new Promise((end) => setTimeout(end, 600_000));";
 const STOP_SLOWLY = `
@@ -16,6 +16,8 @@ const STOP_SLOWLY = `
 /** Returns a setup that runs `code` outside the work's asynchronous context, at `CALL_OUTSIDE`. */
 const outside = (code) => `let call; new Promise((resolve) => { call = resolve; }).then(() => { ${code} });`;
 const CALL_OUTSIDE = "call(); await new Promise(() => {});";
+const THROW_IN_TIMER = "setTimeout(() => { throw new Error(); }); await new Promise((end) => setTimeout(end, 500));";
+const onUncaught = (code) => `process.on('uncaughtException', () => { ${code} });`;
 /** Returns a setup in which the program handles `signal` during an earlier job. */
 const earlier = (signal) => `
   await client.using("a", { atMostEvery: 200_000 }, () => new Promise((resolve) => {
@@ -37,6 +39,9 @@ for (const [name, setup, work, endsPeriod, jobs = 1] of [
   ["an exit with 0 in an older callback", outside("process.exit(0);"), CALL_OUTSIDE, false],
   ["work that closes its client and exits with 0", "", "await client.close(); process.exit(0);", false],
   ["an exit in the work's own SIGTERM listener", "", `process.on('SIGTERM', () => process.exit(0)); ${SIGTERM}`, true],
+  ["an exit at an uncaught exception", onUncaught("process.exit(0);"), THROW_IN_TIMER, true],
+  ["a delayed exit at an unhandled rejection", onUncaught("setTimeout(process.exit, 10, 0);"), "Promise.reject(new Error()); await new Promise(() => {});", true],
+  ["work that survives an uncaught exception and exits with 0", onUncaught(""), `${THROW_IN_TIMER} process.exit(0);`, false],
   ["work that exits with 1", "", "process.exit(1);", true],
   ["work that exits with 0", "", "await new Promise(setImmediate); process.exit(0);", false],
   ["work that finishes after close", "", "await client.close();", false],
@@ -48,6 +53,28 @@ for (const [name, setup, work, endsPeriod, jobs = 1] of [
 
     const isFreed = () => proxy.callsTo("Release").some(({ message }) => !message.keepFor);
     assert.equal(proxy.countDistinct("Acquire", "requestId"), jobs);
+    assert.equal(endsPeriod ? await until("the release", isFreed) : isFreed(), endsPeriod);
+  });
+}
+
+for (const [name, fork, endsPeriod] of [["a cluster worker", "cluster.fork().process", true], ["a child that finishes", "fork(process.argv[1])", false]]) {
+  test(`after a lost IPC channel, the exit of ${name} ${endsPeriod ? "ends" : "keeps"} the period`, async (t) => {
+    const proxy = await mock(t);
+    const path = folder(t)("program.mjs");
+    fs.writeFileSync(path, `
+      import { fork } from "node:child_process";
+      import cluster from "node:cluster";
+      import { using } from ${JSON.stringify(new URL("../index.js", import.meta.url))};
+      if (!process.send) ${fork}.on("message", function () { this.disconnect(); });
+      else await using("a", { atMostEvery: 200_000 }, async () => {
+        await new Promise((resolve) => process.on("disconnect", resolve).send("working"));
+        process.exit(0);
+      });
+    `);
+    await new Program(t, process.execPath, [path], { REDLOCKD_SERVER: proxy.url }).ended;
+
+    const isFreed = () => proxy.callsTo("Release").length > 0;
+    assert.equal(proxy.countDistinct("Acquire", "requestId"), 1);
     assert.equal(endsPeriod ? await until("the release", isFreed) : isFreed(), endsPeriod);
   });
 }
