@@ -58,6 +58,7 @@ include tests/sim/sim.mk
 include tests/servers/servers.mk
 include tests/clients/clients.mk
 include tests/deployment/deployment.mk
+include tests/deployment/steady/steady.mk
 include tests/external/external.mk
 include tests/fuzz/fuzz.mk
 include bench/bench.mk

@@ -1,6 +1,6 @@
 # Static checks
 
-TYPED_SCRIPTS := tests/deployment/{kubernetes,production,systemd}/run tests/external/{browser,frameworks/java}/run
+TYPED_SCRIPTS := tests/deployment/{kubernetes,production,steady,systemd}/run tests/external/{browser,frameworks/java}/run
 LINTED_PYTHON := tools tests/{harness,tools} tests/deployment/{compose/run,operations} \
   tests/external/{browser,parity,services} $(TYPED_SCRIPTS)
 MYPY := MYPYPATH=tests:tests/external/browser:clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools
