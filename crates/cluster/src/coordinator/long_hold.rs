@@ -91,7 +91,6 @@ impl GrantedLocks for UndeliveredLongHold {
         for group in &self.groups {
             group.write_metadata(&id, &self.caller_info, metadata_ttl, None);
             group.hold_hints.insert(&id.name);
-            group.hold_changes.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -181,6 +180,8 @@ impl Coordinator {
         );
 
         let verdict = fan_out.answer().await;
+        // A refusal counts too, because a repair may make room in a full hold index.
+        self.hold_changes.fetch_add(1, Ordering::Relaxed);
         if operation_log::is_enabled() {
             let replies = fan_out.with(|state| state.round.report());
             log_new_hold(id, verdict, &Votes { links: &self.links, quorum, replies });
