@@ -460,8 +460,10 @@ async fn watch_prints_lock_events_as_they_happen() {
 
     let mut as_text = watch(&["orders/42"]);
     let mut as_json = watch(&["--prefix", "orders/", "-o", "json"]);
-    let mut text_lines = lines_of(&mut as_text);
-    let mut json_lines = lines_of(&mut as_json);
+    // A gap comes first if the subscriptions take more than a second.
+    let is_gap = |line: &std::io::Result<String>| line.as_ref().unwrap().contains("gap");
+    let mut text_lines = lines_of(&mut as_text).skip_while(is_gap);
+    let mut json_lines = lines_of(&mut as_json).skip_while(is_gap);
     let mut next = || (text_lines.next().unwrap().unwrap(), json_lines.next().unwrap().unwrap());
     let json = |line: &str| serde_json::from_str::<Value>(line).unwrap();
 

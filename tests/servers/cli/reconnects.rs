@@ -50,6 +50,8 @@ async fn wait_for_events(output: &NamedTempFile, expected: &[&str]) {
     until(&format!("the events {expected:?}"), || async {
         let text = std::fs::read_to_string(output).unwrap();
         let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        // A gap comes first if the subscriptions take more than a second.
+        let events = events.skip_while(|event| event["kind"] == "gap");
         let mut kinds: Vec<Value> = events.map(|event| event["kind"].clone()).collect();
         kinds.dedup();
         (kinds == expected).then_some(())

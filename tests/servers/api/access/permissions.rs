@@ -564,9 +564,13 @@ async fn list_watch_and_history_show_only_visible_locks() {
     let mut public =
         proto::lock_service_client::LockServiceClient::new(token_channel(&channel, "public"));
     let mut events = public.watch(proto::WatchRequest::default()).await.unwrap().into_inner();
-    let first = events.message().await.unwrap().unwrap();
-    assert_eq!(first.kind(), proto::WatchEventKind::Complete);
-    assert_contains(&first.detail, &["permission to see"]);
+    // A gap comes first if the subscriptions take more than a second.
+    let mut marker = proto::WatchResponse::default();
+    while marker.kind() != proto::WatchEventKind::Complete {
+        marker =
+            tokio::time::timeout(TEST_TIMEOUT, events.message()).await.unwrap().unwrap().unwrap();
+    }
+    assert_contains(&marker.detail, &["permission to see"]);
 
     for name in ["a", "b/1", "b/2", "c", "d"] {
         assert_eq!(access.run_as(&proxy, "worker", &["acquire", name, "--ttl", "1m"]).code, 0);
