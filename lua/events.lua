@@ -8,6 +8,9 @@
 -- a hash of the key from 0 to 255. A message has five lines: the event, the public lease ID, the
 -- TTL in ms, the owner label and the key.
 --
+-- All databases of a server share these channels. The TTL therefore starts with a plus sign and as
+-- many zeros as the database's number. Older proxies accept that, but would reject a sixth line.
+--
 -- A proxy that subscribes to any `redlockd:wake:{n}` also subscribes to `redlockd:waiters`. A
 -- release is then published on its wake channel as `sender.lease_id key`. The lease ID identifies
 -- duplicates, because every node publishes the release. Waiters also poll, so a Redis user without
@@ -31,7 +34,10 @@ end
 function publish_event(event, key, value, ms)
   if listeners() == 0 then return end
   local label = string.match(value, ';(.*)$') or ''
-  try('PUBLISH', 'redlockd:watch:' .. channel(key), table.concat({event, lease_id(value), ms, label, key}, '\n'))
+  -- `node/database_events.rs` replaces this number.
+  local database = 0
+  local ttl = '+' .. string.rep('0', database) .. ms
+  try('PUBLISH', 'redlockd:watch:' .. channel(key), table.concat({event, lease_id(value), ttl, label, key}, '\n'))
 end
 
 local function wake_channel(key)

@@ -23,6 +23,7 @@ mod acquire_transaction;
 pub mod address;
 mod current_server;
 mod data_loss_detection;
+mod database_events;
 mod discovered_primary;
 #[doc(hidden)]
 pub mod discovery;

@@ -28,6 +28,7 @@ use crate::tls::nodes::NodeTls;
 use super::address::{ServerAddress, Transport};
 use super::current_server::CurrentServer;
 use super::data_loss_detection::SharedDataLossState;
+use super::database_events::{DatabaseFilter, scripts_for};
 use super::discovery::{Dialer, Discovery, SharedMemberList};
 use super::lua_scripts::Scripts;
 use super::resp::format_error;
@@ -82,7 +83,7 @@ impl RedisNode {
         connect_timeout: Duration,
         is_lock_node: bool,
     ) -> Self {
-        let scripts = Arc::new(Scripts::with_hasher(sha1));
+        let scripts = scripts_for(address.database);
         // An evicted counter only costs a block of tokens.
         let endpoint = SharedDataLossState::new(address.label().to_string(), is_lock_node);
         let discovery = address.topology().map(|topology| {
@@ -300,14 +301,20 @@ impl Node for RedisNode {
     fn listen_on_current_server(
         &self,
     ) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
-        if let Some(discovery) = &self.discovery {
-            return Box::pin(discovery.listen());
-        }
-
-        Box::pin(self.current_server.listen(self.connect_timeout, move |peer| async move {
+        let open = move |peer| async move {
             let listener = self.open_listener(peer).await?;
             let info = listener.server_info().await?;
-            Ok((listener, info))
+            Ok::<_, ConnectionError>((listener, info))
+        };
+        let connection: BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> =
+            match &self.discovery {
+                Some(discovery) => Box::pin(discovery.listen()),
+                None => Box::pin(self.current_server.listen(self.connect_timeout, open)),
+            };
+
+        let database = self.address.database;
+        Box::pin(connection.map_ok(move |connection| {
+            Box::new(DatabaseFilter { connection, database }) as Box<dyn PubSubConnection>
         }))
     }
 }

@@ -192,6 +192,38 @@ async fn earlier_lease_is_reported_as_expired_unless_renewed() {
 }
 
 #[tokio::test]
+async fn watch_omits_the_locks_of_other_databases() {
+    for (own, others) in [(0, [1, 10]), (1, [0, 2])] {
+        let cluster = Deployment::nodes(1).patient().without_bootstrap();
+        let url = cluster.nodes[0].url();
+        let builder = cluster.proxy();
+        let in_database = |number: u8| builder.clone().urls(&[format!("{url}/{number}")]);
+        in_database(own).bootstrap().await;
+        let acting_proxy = in_database(own).start().await;
+        let watching_proxy = in_database(own).start().await;
+        let fixture = WatchFixture { cluster, acting_proxy, watching_proxy };
+        let mut events = fixture.watch(None).await;
+
+        for other in others {
+            in_database(other).bootstrap().await;
+            let proxy = in_database(other).start().await;
+            let lease = granted(&mut proxy.client().await, request_for("foreign")).await;
+            release(&mut proxy.client().await, &lease.lock_id).await;
+        }
+
+        let held = fixture.acquire("own", LONG_TTL_SECONDS).await;
+        let event = events.expect_event(Kind::Granted, "own").await;
+        assert_eq!(std_duration(event.ttl), Duration::from_secs(LONG_TTL_SECONDS));
+        fixture.release(&held).await;
+        events.expect_event(Kind::Released, "own").await;
+
+        let of_older_proxy = "granted\n0123456789abcdef\n60000\nann\nlock:unmarked";
+        fixture.cluster.nodes[0].cli(&["PUBLISH", "redlockd:watch:0", of_older_proxy]);
+        events.expect_event(Kind::Granted, "unmarked").await;
+    }
+}
+
+#[tokio::test]
 async fn lost_subscription_is_reported_as_a_gap() {
     let fixture = WatchFixture::start().await;
     let mut events = fixture.watch(name("orders/42")).await;
