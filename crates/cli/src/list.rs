@@ -8,7 +8,7 @@ use redlock_client::address::Calls;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{HeldLock, ListRequest, ListWaitsRequest};
-use redlock_types::owner::is_on_host;
+use redlock_types::owner::{is_on_host, is_owner};
 use redlock_types::text;
 use tonic::{Code, Status};
 
@@ -67,7 +67,7 @@ impl Listing {
     fn add(&mut self, locks: Vec<HeldLock>, request: &ListRequest, limit: usize) {
         for lock in locks {
             // Older proxies ignore the owner and host filters.
-            let matches_owner = request.owner.is_empty() || lock.owner == request.owner;
+            let matches_owner = request.owner.is_empty() || is_owner(&lock.owner, &request.owner);
             let matches_host = request.host.is_empty() || is_on_host(&lock.owner, &request.host);
             if !matches_owner || !matches_host {
                 continue;

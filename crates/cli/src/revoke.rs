@@ -4,12 +4,13 @@ use clap::Args;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::revoke_response::Outcome;
 use redlock_proto::{Deleted, Ending, RevokeRequest, RevokedHolder};
+use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 
 use super::{CliError, ClientArgs, ExitCode, unexpected_response};
 use crate::json::JsonObject;
 use redlockd_format::duration::format_proto_duration;
-use redlockd_format::holder::owner_label;
+use redlockd_format::holder::{DROP_IN_NOTICE, owner_label};
 
 /// Arguments of `redlockd revoke`.
 #[derive(Args, Debug)]
@@ -65,6 +66,12 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
     };
 
     let mut lines = vec![summary];
+    if let Outcome::Ending(Ending { owner, .. }) | Outcome::Deleted(Deleted { owner, .. }) =
+        &outcome
+        && is_drop_in(owner)
+    {
+        lines.push(DROP_IN_NOTICE.to_owned());
+    }
     for RevokedHolder { owner, lease } in &response.others {
         lines.push(format!(
             "  also revoked: {}, lease {}",

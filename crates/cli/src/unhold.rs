@@ -10,7 +10,7 @@ use redlock_types::text;
 use super::{CliError, ClientArgs, ExitCode, ServerOptions, hold_lookup, list, retry};
 use crate::json::JsonObject;
 use crate::marker::RunResult;
-use redlockd_format::holder::owner_label;
+use redlockd_format::holder::{counts_as_released, owner_label};
 
 /// Arguments of `redlockd unhold`.
 #[derive(Args, Debug)]
@@ -86,7 +86,7 @@ async fn unhold(args: &UnholdArgs, lock: &str) -> Result<bool, CliError> {
     };
 
     let owner = owner_label(&holder.owner);
-    if !holder.released {
+    if !counts_as_released(holder) {
         args.client.print(outcome_json("contended", lock).text("owner", &holder.owner), || {
             format!(
                 "contended: {owner} has not released {name}, so a job may still be running. \

@@ -50,6 +50,8 @@ pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
     let (before_owner, after_owner) = match event.kind() {
         Granted | HandedOver => ("to".to_owned(), format!("{waited}{token}")),
         Adopted => (format!("by proxy {proxy} for"), String::new()),
+        // The proxy has no hold time for a release by token of another proxy's grant.
+        Released if lasted.is_zero() => ("by".to_owned(), String::new()),
         Released | Lost => ("by".to_owned(), after),
         Expired => ("for".to_owned(), after),
         Revoked => ("from".to_owned(), String::new()),
@@ -88,6 +90,7 @@ mod tests {
             (Granted, 99, 1, "", "granted to ann, token 7 []"),
             (HandedOver, 1_299, 1, "", "handed over to ann after 1.2s, token 7 []"),
             (Adopted, 5_000, 1, "0123", "adopted by proxy p for ann []"),
+            (Released, 0, 1, "", "released by ann []"),
             (Released, 3, 1, "", "released by ann after 3ms []"),
             (Released, 3, 1, "until noon", "kept by ann after 3ms [until noon]"),
             (Lost, 5_000, 1, "not_held", "lost by ann after 5s [not held]"),

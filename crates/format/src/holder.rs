@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use redlock_proto::{DeadlockMember, HeldLock, Holder};
+use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 
 use super::duration::{format_duration, from_proto};
@@ -12,6 +13,11 @@ use super::duration::{format_duration, from_proto};
 /// Explanation shown to users next to a revoked lease.
 pub const REVOKED_NOTICE: &str =
     "the lease cannot be renewed; the lock is free once it expires or is released";
+
+/// Explanation of what a revocation does not achieve for the lock of a drop-in.
+#[doc(hidden)]
+pub const DROP_IN_NOTICE: &str = "If this drop-in is in the stage `both`, its library's key also \
+    blocks the lock. `force_release` (Python) or `forceRelease` (Node) frees both.";
 
 /// Returns the label that identifies a lock's owner, or a placeholder if the client set none.
 #[doc(hidden)]
@@ -55,12 +61,21 @@ pub fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) }
 }
 
+/// Returns whether a hold is presented as released.
+///
+/// The nodes store the same value after a release with `keep_for` and after a quarantine. A drop-in
+/// never uses `keep_for`, and does not notice a quarantine, so its job may still be running.
+#[doc(hidden)]
+pub fn counts_as_released(holder: &Holder) -> bool {
+    holder.released && !is_drop_in(&holder.owner)
+}
+
 /// Returns a phrase that states whether the holder has released its lease.
 ///
 /// Used for a lock with a hold, which keeps it unavailable until a set time even after the release.
 pub fn lease_state(holder: &Holder) -> &'static str {
-    match holder.released {
-        true => "released: no job is running, but the lock stays unavailable",
+    match counts_as_released(holder) {
+        true => "released: by the holder or by a quarantine; the lock stays unavailable",
         false => "not released: the job is still running or has crashed",
     }
 }

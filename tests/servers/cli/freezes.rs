@@ -54,7 +54,7 @@ async fn a_hold_is_extended_and_shortened_without_a_gap() {
     );
     assert_contains(
         &run(&proxy, &["get", "deploy"]).stdout,
-        &["reason: incident", "released: no job"],
+        &["reason: incident", "released: by the holder"],
     );
     assert!(!waiter.is_finished(), "the lock was free during a change");
 

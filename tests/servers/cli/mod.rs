@@ -6,6 +6,7 @@ mod check;
 mod client;
 mod config;
 mod dev;
+mod drop_in_locks;
 mod environment;
 mod failures;
 mod freezes;

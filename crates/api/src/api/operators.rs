@@ -60,8 +60,10 @@ impl Api {
                 .try_revoke(&revocation, &context.authorizer)
                 .await
                 .map_err(revoke_error)?;
-            if let RevokeOutcome::Deleted(lease) = &mut revoked.outcome {
-                // The key of a long hold outlasts the lease on which a job relies.
+            if let RevokeOutcome::Deleted(lease) = &mut revoked.outcome
+                && !lease.value.is_of_drop_in()
+            {
+                // Only a drop-in relies on the whole of a long hold. Other holders rely on its lease.
                 lease.left = self.coordinator.lease_time_within(&revocation.name, lease.left);
             }
 

@@ -1,6 +1,7 @@
 //! Revokes leases, which takes locks away from their holders.
 //!
-//! A revocation comes from an operator, or from an acquire request that sets `take_over`.
+//! A revocation comes from an operator, or from an acquire request that sets `take_over`. A
+//! drop-in also uses one to release a lock for which it has the library's token, but no lock ID.
 //!
 //! If an audit log is configured, a revocation is written to it before it is executed. The holder's
 //! session is notified immediately if it is on this proxy.
@@ -16,7 +17,7 @@ use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome, RevokedLe
 use redlockd_engine::keyspace::multi_key::is_path;
 use redlockd_engine::lease::{HoldMode, LeaseId, LockName, OwnerLabel};
 use serde_json::{Value, json};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::SessionManager;
 use crate::access::AccessDenied;
@@ -25,6 +26,10 @@ use crate::access::authorization::{AuditWriteError, CallerAuthorizer};
 /// Maximum number of attempts to revoke a lock. A retry is needed when the lock's
 /// holder changes during an attempt.
 const MAX_ATTEMPTS: usize = 3;
+
+/// The reasons with which the Python and the Node drop-in mark a release by token.
+const TOKEN_RELEASE_REASONS: [&str; 2] =
+    ["released with the lock's token", "released with the lock's value"];
 
 /// The reason why a revocation was not carried out.
 pub(crate) enum RevokeError {
@@ -69,6 +74,16 @@ pub struct Revocation {
 }
 
 impl Revocation {
+    /// Returns whether the caller claims to have the token of the drop-in that held `ended`.
+    ///
+    /// The claim cannot be verified, so it affects neither the permission nor the `revoke` entry.
+    fn is_release_by_token(&self, ended: &RevokedLease) -> bool {
+        self.manner == RevokeMode::Now
+            && self.lease.is_some()
+            && ended.value.is_of_drop_in()
+            && TOKEN_RELEASE_REASONS.contains(&self.reason.as_str())
+    }
+
     fn audit_fields(&self) -> Vec<(&'static str, Value)> {
         vec![
             ("name", json!(self.name.as_str())),
@@ -270,17 +285,23 @@ impl SessionManager {
             return;
         };
 
-        let by = match authorizer.identity() {
-            Ok(Some(identity)) => identity.name.clone(),
-            _ => "an operator".to_owned(),
-        };
+        let identity = authorizer.identity().ok().flatten();
+        let by = identity.as_ref().map(|identity| identity.name.as_str());
         let lease = ended.lease.to_string();
         let owner = ended.owner.as_ref().map_or("", OwnerLabel::as_str);
-        let now = matches!(revoked, RevokeOutcome::Deleted(_));
-        warn!(name = name.as_str(), lease, owner, %by, reason, now, "a lock was revoked");
-
         let mut fields = revocation.audit_fields();
         fields.extend([("lease", json!(lease)), ("owner", json!(owner))]);
+
+        if revocation.is_release_by_token(ended) {
+            info!(name = name.as_str(), lease, owner, by, "a lock was released with its token");
+            authorizer.log_event("released", fields);
+            self.coordinator.record_release_by_token(name, &ended.value);
+            return;
+        }
+
+        let by = by.unwrap_or("an operator");
+        let now = matches!(revoked, RevokeOutcome::Deleted(_));
+        warn!(name = name.as_str(), lease, owner, %by, reason, now, "a lock was revoked");
         authorizer.log_event("revoked", fields);
 
         self.coordinator.record_revocation(

@@ -125,8 +125,14 @@ impl HistoryShard {
     /// Sets the detail text of a lease's latest event.
     ///
     /// Also moves the lock's events to the `notable` cache, where the events of routine locks
-    /// cannot evict them.
+    /// cannot evict them. The long holds of drop-ins are routine locks themselves.
     fn describe_last(&mut self, name: &LockName, lease: &LockValue, detail: Arc<str>) {
+        if lease.is_of_drop_in()
+            && let Some(past) = self.routine.peek_mut(name)
+        {
+            return past.describe_last(lease, detail);
+        }
+
         let Some(mut past) = self.notable.pop(name).or_else(|| self.routine.pop(name)) else {
             return;
         };
@@ -134,6 +140,15 @@ impl HistoryShard {
         if let Some((_, gone)) = self.notable.push(name.clone(), past) {
             self.evicted_until = self.evicted_until.max(gone.newest());
         }
+    }
+
+    /// Returns the event of the lease's grant, if the history has it.
+    fn grant_of(&self, name: &LockName, lease: &LockValue) -> Option<&LockActivity> {
+        let past = self.notable.peek(name).or_else(|| self.routine.peek(name))?;
+        past.events().find(|event| {
+            matches!(event.kind, LockActivityKind::Granted | LockActivityKind::HandedOver)
+                && matches!(&event.who, LockEventSubject::Lease(value) if value == lease)
+        })
     }
 
     fn names(&self) -> impl Iterator<Item = (&LockName, &RecentLockEvents)> {
@@ -315,6 +330,25 @@ impl Coordinator {
             count: 1,
         };
         self.history.add(name, event);
+    }
+
+    /// Records that a drop-in has released a lease without its lock ID. The hold time is zero unless
+    /// this history has the grant.
+    pub(crate) fn record_release_by_token(&self, name: &LockName, lease: &LockValue) {
+        let now = self.env.now();
+        let mut shard = self.history.shard(name);
+        let grant = shard.grant_of(name, lease);
+
+        let event = LockActivity {
+            kind: LockActivityKind::Released,
+            at: self.history.moment(now),
+            who: LockEventSubject::Lease(lease.clone()),
+            token: grant.and_then(|grant| grant.token),
+            lasted: grant.map_or(Duration::ZERO, |grant| self.history.age(grant.at, now)),
+            detail: None,
+            count: 1,
+        };
+        shard.add(name, event);
     }
 
     /// Adds a lease to this proxy's lease cache.

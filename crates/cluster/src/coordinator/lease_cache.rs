@@ -180,6 +180,16 @@ impl LeaseCache {
         }
     }
 
+    /// Makes the lease `id` last until the end of its long hold, which writes its own metadata.
+    pub(super) fn extend_to_hold(&self, id: &LockId, hold_ends: Instant) {
+        if let Some(entry) = self.entries().peek_mut(&id.name)
+            && entry.value == id.value
+        {
+            entry.ends = entry.ends.max(hold_ends);
+            entry.caller_info = None;
+        }
+    }
+
     /// Returns whether any lease on `name` is cached.
     pub(super) fn contains(&self, name: &LockName) -> bool {
         self.entries().contains(name)

@@ -83,6 +83,9 @@ impl GrantedLocks for UndeliveredLongHold {
 
         let id = self.lock_id(token);
         let serving = &self.groups[0];
+        if id.value.is_of_drop_in() {
+            serving.lease_cache.extend_to_hold(&id, self.started() + self.hold_for);
+        }
         let terms =
             serving.hold_terms(self.hold_for, &self.caller_info.peer, &self.caller_info.reason);
         serving.describe_last_event(&id.name, &id.value, terms);

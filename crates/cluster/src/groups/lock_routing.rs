@@ -300,6 +300,14 @@ impl NodeGroupRouter {
             .record_revocation(name, lease, left, why);
     }
 
+    /// Records in the history that a drop-in has released a lease without its lock ID.
+    #[doc(hidden)]
+    pub fn record_release_by_token(&self, name: &LockName, lease: &LockValue) {
+        self.coordinator_for(name)
+            .unwrap_or(self.default_coordinator())
+            .record_release_by_token(name, lease);
+    }
+
     /// Returns the name of the group that serves `name`, or a description of both groups during a
     /// migration.
     pub fn group_of(&self, name: &LockName) -> String {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use redlock_types::owner::is_on_host;
+use redlock_types::owner::{is_on_host, is_owner};
 
 use crate::admission::permissions::{Permission, PermissionSet};
 use crate::lease::resync_guard::is_guard;
@@ -126,7 +126,7 @@ impl NodeLockPage {
         }
 
         let Some(label) = LockValue::public_label(value) else { return false };
-        self.owner.as_ref().is_none_or(|owner| *owner == label)
+        self.owner.as_ref().is_none_or(|owner| is_owner(label.as_str(), owner.as_str()))
             && self.host.as_ref().is_none_or(|host| is_on_host(label.as_str(), host))
     }
 

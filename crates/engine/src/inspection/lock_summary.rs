@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use redlock_types::owner::is_drop_in;
 pub use redlock_types::owner::owner_without_pid;
 
 use super::lock_listing::LockListingEntry;
@@ -113,7 +114,8 @@ impl LockSummary {
         let Some(value) = stored.value.as_ref().filter(|value| !value.is_empty()) else { return };
 
         let label = stored.owner();
-        let owner = owner_without_pid(label.as_ref().map_or("", OwnerLabel::as_str));
+        let label = label.as_ref().map_or("", OwnerLabel::as_str);
+        let owner = owner_without_pid(label);
         if !self.view.matches(name.as_str(), owner) {
             return;
         }
@@ -125,8 +127,8 @@ impl LockSummary {
         });
 
         if let Some(since_ms) = since_ms {
-            let oldest =
-                if is_minimum_hold(value) { &mut self.oldest_holds } else { &mut self.longest };
+            let is_released = is_minimum_hold(value) && !is_drop_in(label);
+            let oldest = if is_released { &mut self.oldest_holds } else { &mut self.longest };
             let key = (*since_ms, name.clone());
             insert_bounded(oldest, MAX_OLDEST_LOCKS, key, || row.listing_entry(value, asked_ms));
         }

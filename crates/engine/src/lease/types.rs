@@ -438,6 +438,13 @@ impl LockValue {
         OwnerLabel::new(label).ok()?
     }
 
+    /// Returns whether the value's owner label is that of a drop-in.
+    #[doc(hidden)]
+    pub fn is_of_drop_in(&self) -> bool {
+        // The label is the end of the value.
+        redlock_types::owner::is_drop_in(self.as_str())
+    }
+
     /// Returns the value as stored on the nodes. Never log the result.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -64,8 +64,10 @@ fn render_event(cell: &mut HtmlBuilder, event: &HistoryEvent, proxy: &str) {
 /// releases.
 pub(super) fn typical_hold_time(history: &HistoryResponse) -> Option<Duration> {
     let releases = history.events.iter().filter(|event| event.kind() == HistoryEventKind::Released);
-    let mut hold_times: Vec<Duration> =
-        releases.filter_map(|event| from_proto(event.lasted)).collect();
+    let mut hold_times: Vec<Duration> = releases
+        .filter_map(|event| from_proto(event.lasted))
+        .filter(|time| !time.is_zero())
+        .collect();
     if hold_times.len() < MIN_HOLD_SAMPLES {
         return None;
     }

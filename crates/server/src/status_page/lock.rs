@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
+use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 use redlockd_format::counts::lock_count_summary;
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
-use redlockd_format::holder::{REVOKED_NOTICE, end_time, held_for, lease_state, other_holders};
+use redlockd_format::holder::{
+    DROP_IN_NOTICE, REVOKED_NOTICE, counts_as_released, end_time, held_for, lease_state,
+    other_holders,
+};
 
 use super::components::{
     address, held, number_cell, owner, table_body, table_header, untrusted_text,
@@ -159,7 +163,10 @@ fn shared_holder_table(page: &mut HtmlBuilder, holders: &[Holder]) {
 
 /// Renders a paragraph that explains how a revocation affects the holder and the waiters.
 pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
-    if holder.released {
+    if is_drop_in(&holder.owner) {
+        page.tag("p", &[], |line| text_with_code(line, DROP_IN_NOTICE));
+    }
+    if counts_as_released(holder) {
         return page.leaf("p", &[], "Ending the hold frees the lock immediately.");
     }
     if holder.hold_left.is_some() {
@@ -172,9 +179,8 @@ pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock:
         owner(line, &holder.owner);
         let left = format_proto_duration(holder.time_left);
         line.text(format!(
-            " will be notified and may keep working for up to {left}. The revoked lease cannot be \
-             renewed. The lock stays held until that lease ends, so there are never two \
-             holders. "
+            " may keep working for up to {left}. The revoked lease cannot be renewed. The lock \
+             stays held until that lease ends, so there are never two holders. "
         ));
         line.text(match lock.total_waiters {
             0 => "No clients are waiting for the lock.".to_owned(),
@@ -187,7 +193,7 @@ pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock:
 /// Renders the `redlockd revoke` command for this lease, quoted for a shell.
 pub(super) fn revoke_command(page: &mut HtmlBuilder, name: &str, holder: &Holder) {
     let now = if holder.hold_left.is_some() { " --now" } else { "" };
-    let command = if holder.released {
+    let command = if counts_as_released(holder) {
         "unhold".to_owned()
     } else {
         format!("revoke{now} --lease {}", holder.lease)

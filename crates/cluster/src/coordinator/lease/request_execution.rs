@@ -292,13 +292,21 @@ impl RunningLeaseRequest {
     fn on_extended(&self, key: &KeyOperationDriver, ttl: Ttl) {
         let coordinator = &key.serving;
         let id = LockId { value: key.new_value(), ..key.id.clone() };
+        let left_ms = key
+            .inspect(KeyStateMachine::verdict)
+            .and_then(|verdict| verdict.left_ms)
+            .unwrap_or_default();
 
         if !is_shared(key) {
             let handovers = coordinator
                 .lease_cache
                 .handovers(&key.id)
                 .unwrap_or_else(|| coordinator.random_handover_count());
-            let ends = self.started + ttl.as_duration();
+            let mut ends = self.started + ttl.as_duration();
+            if left_ms > ttl.as_millis() && id.value.is_of_drop_in() {
+                // A drop-in holds its lock until the key expires, and a renewal never shortens that.
+                ends = self.started.checked_add(Duration::from_millis(left_ms)).unwrap_or(ends);
+            }
             // Do not cache a released lease, or other callers would be refused.
             coordinator.renewals.unless_released(&id.value, || {
                 coordinator.cache_lease(&id, self.started, ends, handovers, None)
@@ -308,10 +316,6 @@ impl RunningLeaseRequest {
             coordinator.wait_queues.on_freed(&id.name);
         }
 
-        let left_ms = key
-            .inspect(KeyStateMachine::verdict)
-            .and_then(|verdict| verdict.left_ms)
-            .unwrap_or_default();
         let before = if key.id.value == id.value { None } else { Some(&key.id.value) };
         coordinator.refresh_metadata(&id, (ttl, Duration::from_millis(left_ms)), before);
     }
