@@ -23,6 +23,7 @@ operations.r = function(key, value, keeper, ms)
     if left >= 0 then ms = math.min(left, tonumber(ms)) end
     call('SET', key, keeper, 'PX', ms)
     publish_event('handed_over', key, keeper, ms)
+    if ms ~= left then wake_for_earlier_expiry(key, value) end
     return 1
   end
   if not copy or not (copy == value or not is_active(value) or copy == revoked_form(value)) then

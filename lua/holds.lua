@@ -55,12 +55,14 @@ local function copy_hold(key, stored, value, ms, condition, max_ms, old)
   if stored == nil and old ~= '' then return {'', 0} end
   if stored ~= nil and stored ~= value and (stored ~= old or old == '') then return describe_key(key, stored) end
   local is_copy = stored and is_same_lease(value, stored)
-  if is_copy then ms = math.max(ms, call('PTTL', key)) end
+  local left = is_copy and call('PTTL', key)
+  if left then ms = math.max(ms, left) end
   if max_ms ~= '0' then ms = math.min(ms, tonumber(max_ms)) end
   ms = string.format('%.0f', ms)
   call('SET', key, value, 'PX', ms)
   put_member(hold_index_key, entry, ms, indexed_ms)
   if is_copy and stored ~= value then publish_event('handed_over', key, value, ms) end
+  if left and tonumber(ms) < left then wake_for_earlier_expiry(key, value) end
   return 1
 end
 

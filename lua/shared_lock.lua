@@ -11,8 +11,8 @@
 --        u: the recovery ID, the lease value, its TTL on the source nodes in ms (0: remove it)
 -- Reply  J: 1, or {number} with the bucket's new value if a bucket was given
 --        J: {'', ms} if a writer that has waited longer has priority
---        L: 1 if removed without a wake-up, {receivers of the wake-up} after the last holder, or 0
---        if the value is not a member
+--        L: {receivers of the wake-up} if a sender removed the last holder, otherwise 1 if removed,
+--        or 0 if the value is not a member
 --        P, Z: {ms} with the previous TTL, or 0 if the value is not a member or the lease has ended
 --        F, u: 1 if applied, otherwise 0
 --        J, P, Z: {value, ms} if the lock is held exclusively
@@ -144,13 +144,26 @@ local function find_earlier_attempt(key, value)
   return find_member(key, request_of, value, supersedes)
 end
 
--- Deletes the key's copy of a lease, and wakes the waiters if the lock is now free.
+-- Wakes the waiters of a key that now expires earlier, because they sleep until the old expiry.
+-- The sender is this node's time in microseconds, so that no proxy skips the message as its own or
+-- as a duplicate: a waiter learns the new expiry only once a quorum stores it.
+local function wake_for_earlier_expiry(key, value)
+  local _, waiters = listeners()
+  if waiters > 0 then publish_wake(key, value, reply[2]) end
+end
+
+-- Deletes the key's copy of a lease, and wakes the waiters if the lock is now free or ends earlier.
 local function remove_copy(key, stored, value, sender)
+  local _, waiters = listeners()
+  local wakes = sender and waiters > 0
+  local left = wakes and not stored and member_ttl(key, value)
   if stored then call('DEL', key) else call('ZREM', key, value) end
   publish_event(stored and 'released' or 'left', key, value, 0)
-  if not stored and expire_with_last_member(key) then return 1 end
-  local _, waiters = listeners()
-  return {sender and waiters > 0 and publish_wake(key, value, sender) or 0}
+
+  local ends = not stored and expire_with_last_member(key)
+  if not ends then return {wakes and publish_wake(key, value, sender) or 0} end
+  if left and ends - now < left then wake_for_earlier_expiry(key, value) end
+  return 1
 end
 
 arity.J = 4

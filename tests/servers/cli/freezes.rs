@@ -63,6 +63,25 @@ async fn a_hold_is_extended_and_shortened_without_a_gap() {
 }
 
 #[tokio::test]
+async fn a_shortened_hold_wakes_its_waiter() {
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    assert_eq!(run(&proxy, &["hold", "deploy", "--for", "4h"]).code, DONE);
+
+    let other = cluster.proxy().start().await;
+    let mut client = other.client().await;
+    let request = AcquireRequest { wait: seconds(240), ..request_for("deploy") };
+    let waiter = tokio::spawn(async move { granted(&mut client, request).await });
+    until("the waiter's subscription", || async {
+        cluster.nodes[0].cli(&["PUBSUB", "NUMSUB", "redlockd:waiters"]).ends_with('1').then_some(())
+    })
+    .await;
+
+    assert_eq!(run(&proxy, &["hold", "deploy", "--for", "1h", "--replace"]).code, DONE);
+    other.wait_for_metric("redlock_wakeups_total{cause=\"told\"}", 1).await;
+    waiter.abort();
+}
+
+#[tokio::test]
 async fn the_hold_of_a_running_job_is_neither_changed_nor_lifted() {
     let deployment = Deployment::nodes(3).patient().start().await;
     let proxy = &deployment.proxy;

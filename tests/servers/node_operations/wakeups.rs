@@ -5,11 +5,13 @@ use redlockd_cluster::node::{
     ConnectionError, Operation, PubSubChannel, PubSubConnection, ReleaseNotification,
     channel_number,
 };
-use redlockd_engine::lease::LockValue;
+use redlockd_engine::lease::identity::LeaseForm;
+use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::voting::reply::Reply;
 
 use super::node_under_test::NodeUnderTest;
-use super::{LONG, acquire, on_every_node, release, value};
+use super::shared_locks::acquire_shared;
+use super::{HALF_MS, LONG, LONG_MS, acquire, on_every_node, release, value};
 use crate::support::TEST_TIMEOUT;
 
 /// Returns a key that contains spaces and whose wake-ups are published on `channel`.
@@ -80,6 +82,59 @@ async fn a_release_wakes_the_subscribers_of_its_channel() {
         next(&mut *one).await;
         assert_eq!(acquire_and_release(node, 9).await, released_to(1));
         assert_eq!(parse_wake(&next(&mut *one).await), ("me", &*key_on(9)));
+    })
+    .await;
+}
+
+/// Runs `operation`, and returns whether it published a wake-up on channel 7.
+async fn wakes_waiters(node: &NodeUnderTest, operation: Operation) -> bool {
+    let mut subscription = node.listen().await;
+    let channels = [PubSubChannel::Wake(7), PubSubChannel::Wake(8), PubSubChannel::Waiters];
+    subscription.subscribe(&channels).await.unwrap();
+
+    node.one(operation).await;
+    acquire_and_release(node, 8).await;
+    let message = next(&mut *subscription).await;
+    let (sender, key) = parse_wake(&message);
+    // The releasing proxy would skip a message with its own ID.
+    key == key_on(7) && sender != "me"
+}
+
+#[tokio::test]
+async fn a_minimum_hold_wakes_waiters_if_it_shortens_the_key() {
+    on_every_node(async |node| {
+        let key = key_on(7);
+        let kept = value(1).in_form(LeaseForm::MinimumHold);
+        for (ms, is_shorter) in [(HALF_MS, true), (2 * LONG_MS, false)] {
+            node.one(acquire(&key, &value(1), LONG)).await;
+            let keep = Operation::EndLease {
+                key: key.as_str().into(),
+                value: value(1),
+                keeper: kept.clone(),
+                ms,
+            };
+            assert_eq!(wakes_waiters(node, keep).await, is_shorter);
+            assert_eq!(node.one(release(&key, &kept)).await, Reply::Yes);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_shared_holder_wakes_waiters_if_the_others_expire_before_it() {
+    on_every_node(async |node| {
+        let key = key_on(7);
+        let short = Ttl::from_millis(HALF_MS, LONG).unwrap();
+        for (holder, ttl) in [(1, short), (2, short), (3, LONG)] {
+            node.one(acquire_shared(&key, &value(holder), ttl, 0)).await;
+        }
+
+        for (holder, expires_last) in [(2, false), (3, true)] {
+            let wake = Some(ReleaseNotification { sender: "me".into() });
+            let leave =
+                Operation::ReleaseShared { key: key.as_str().into(), value: value(holder), wake };
+            assert_eq!(wakes_waiters(node, leave).await, expires_last);
+        }
     })
     .await;
 }
