@@ -19,7 +19,7 @@ run:
 test:
 	@tools/need curl=curl ps=procps $(REDIS_OR_VALKEY)
 	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM) --no-run
-	$(RAISE_FILE_LIMIT); $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM)
+	@$(RAISE_FILE_LIMIT); tools/run-suites $(SUITE) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM) \;
 
 ## test-all: Also run the slow tests and those of all clients, with an optimized build
 test-all: test-tools test-alerts test-rust test-generated test-clients test-sim

@@ -9,15 +9,17 @@ QUICK_SIM := --test sim
 # macOS allows 256 open files by default, which is too few for tests that run in parallel.
 RAISE_FILE_LIMIT := [ $$(ulimit -Sn) != 256 ] || ulimit -Sn 4096
 
+# The start of a command for tools/run-suites.
+SUITE = $(CARGO_TEST) --no-fail-fast
+
 # Each fault run has several proxies under load, so fewer of them run at once.
 # TEST_PORTABLE_PLATFORM repeats the tests of `run` and `dev` with the process supervision of macOS.
-define RUN_SLOW_TESTS
-tools/run-ignored slow $(CARGO_TEST) $(QUICK_BINARIES) $(OTHER_BINARIES)
-RUST_TEST_THREADS=3 tools/run-ignored 'slow fault run' $(CARGO_TEST) --test servers
-TEST_PORTABLE_PLATFORM=1 $(CARGO_TEST) --test servers -- cli::run:: cli::terminal:: cli::dev:: cli::failures::
-$(CARGO_TEST) $(OTHER_BINARIES)
-$(CARGO_TEST) --doc
-endef
+SLOW_SUITES = \
+  tools/run-ignored slow $(SUITE) $(QUICK_BINARIES) $(OTHER_BINARIES) \; \
+  RUST_TEST_THREADS=3 tools/run-ignored 'slow fault run' $(SUITE) --test servers \; \
+  TEST_PORTABLE_PLATFORM=1 $(SUITE) --test servers -- cli::run:: cli::terminal:: cli::dev:: cli::failures:: \; \
+  $(SUITE) $(OTHER_BINARIES) \; \
+  $(SUITE) --doc \;
 
 test test-rust test-slow: export RUST_TEST_THREADS = $(TEST_THREADS)
 
@@ -27,12 +29,11 @@ test-build:
 
 ## test-rust: Run the Rust tests of `make test-all`, except the simulation
 test-rust: test-programs test-build
-	$(CARGO_TEST) $(QUICK_BINARIES)
-	$(RUN_SLOW_TESTS)
+	@tools/run-suites $(SUITE) $(QUICK_BINARIES) \; $(SLOW_SUITES)
 
 ## test-slow: Run the part of test-rust that `make test` omits
 test-slow: test-programs test-build
-	$(RUN_SLOW_TESTS)
+	@tools/run-suites $(SLOW_SUITES)
 
 # Compares `crates/proto` with the code generated from the protobuf schema. WRITE=1 replaces it.
 # The generator needs its own build of prost-reflect, with more features.

@@ -16,7 +16,7 @@ class MachineTest(unittest.TestCase):
 
         self.log = self.directory / "calls"
         self.log.touch()
-        for name in ["awk", "env", "make", "sed", "sort", "wc"]:
+        for name in ["awk", "bash", "env", "make", "sed", "sort", "wc"]:
             (self.directory / name).symlink_to(shutil.which(name))
         self.add_program("uname", "echo Linux")
         self.add_program("id", "echo 0")

@@ -52,7 +52,7 @@ class Makefile(MachineTest):
 
         for before, after in [("256", "4096"), ("2000", "2000")]:
             output = self.execute("/bin/sh", "-c", f"ulimit -Sn {before}; make test")
-            self.assertEqual(output.splitlines()[-1], after)
+            self.assertEqual(output.splitlines()[-2], after)
 
     def test_a_failure_inside_a_pipeline_fails_the_target(self) -> None:
         self.add_program("grep")
@@ -95,7 +95,7 @@ class Makefile(MachineTest):
 
     def cargo_tests(self, *arguments: str) -> list[list[str]]:
         """Returns the commands with which make would run Rust tests."""
-        commands = re.findall(r"cargo test .*", self.execute("make", "-n", *arguments))
+        commands = re.findall(r"cargo test [^;\n]*", self.execute("make", "-n", *arguments))
         return [command.split() for command in commands if "--no-run" not in command]
 
 
