@@ -26,6 +26,10 @@ lint-shell:
 	shellcheck .ci/run tools/need tools/run-{ignored,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
 	shellcheck --exclude SC2046,SC2086 tools/cross-check
 
+## deny: Check the dependencies' licences and sources, and the banned crates
+deny: $(DENY)
+	$(DENY) --locked check bans licenses sources
+
 clippy:
 	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients --test topologies -- -D warnings
 	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
@@ -44,4 +48,4 @@ check-macos check-windows check-msrv:
 record-api:
 	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
 
-.PHONY: lint-tools lint-lua lint-shell clippy doc check-macos check-windows check-msrv record-api
+.PHONY: lint-tools lint-lua lint-shell deny clippy doc check-macos check-windows check-msrv record-api

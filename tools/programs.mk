@@ -48,10 +48,11 @@ target/kustomize/ready:
 	  { echo "install kustomize or kubectl" >&2; exit 1; }
 	@touch $@
 
+target/cargo-deny/ready: PACKAGES := cargo-deny
 target/helm/ready: PACKAGES := kubernetes-helm kustomize
 target/kubernetes/ready: PACKAGES := kubernetes-client kubernetes-server
 target/kvrocks/ready: PACKAGES := kvrocks=2.14
-target/helm/ready target/kubernetes/ready target/kvrocks/ready:
+target/cargo-deny/ready target/helm/ready target/kubernetes/ready target/kvrocks/ready:
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --channel conda-forge $(PACKAGES) > /dev/null
 	@touch $@
 
@@ -60,12 +61,16 @@ target/helm/ready target/kubernetes/ready target/kvrocks/ready:
 TOOLS := $(abspath $(TARGET))/tools
 AUDITABLE := $(TOOLS)/cargo-auditable-0.7.7/bin/cargo-auditable
 CYCLONEDX := $(TOOLS)/cargo-cyclonedx-0.5.10/bin/cargo-cyclonedx
-DENY := $(TOOLS)/cargo-deny-0.20.0/bin/cargo-deny
+DENY_FROM_SOURCE := $(TOOLS)/cargo-deny-0.20.0/bin/cargo-deny
 # An exception: this version needs Rust 1.91.
 CARGO_FUZZ := $(TOOLS)/cargo-fuzz-0.13.2/bin/cargo-fuzz
 
 # Each directory is named PROGRAM-VERSION.
-$(AUDITABLE) $(CYCLONEDX) $(DENY) $(CARGO_FUZZ):
+$(AUDITABLE) $(CYCLONEDX) $(DENY_FROM_SOURCE) $(CARGO_FUZZ):
 	$(CARGO) install --locked --root $(patsubst %/bin,%,$(@D)) $(@F)@$(patsubst $(TOOLS)/$(@F)-%/bin,%,$(@D))
+
+# conda-forge's build saves compiling it.
+DENY := $(if $(shell command -v micromamba),target/cargo-deny/bin/cargo-deny,$(DENY_FROM_SOURCE))
+target/cargo-deny/bin/cargo-deny: | target/cargo-deny/ready ;
 
 .PHONY: need-redis test-programs
