@@ -50,10 +50,11 @@ prove-client:
 ## prove-restarts: Check exclusion over 500 restarts of nodes without persistence
 # Restarts one node at a time with 10,000 locks held, then with a million. Then erases majorities,
 # and repeats that run with the quarantine disabled to show that the check can fail.
+# The first two runs use a release build, because each resync copies up to 100,000 tombstones.
 prove-restarts: export RESTARTS_SEED := $(or $(RESTARTS_SEED),1)
 prove-restarts:
-	$(call prove,restarts::resync,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
-	$(call prove,restarts::resync,RESTARTS=5 LOCKS=1000000)
+	$(call prove,restarts::resync --release,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
+	$(call prove,restarts::resync --release,RESTARTS=5 LOCKS=1000000)
 	$(call prove,restarts::a_majority,RESTARTS=100)
 	RESTARTS=100 MUTANT=quarantine-ignored $(LONG_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --include-ignored --nocapture
 
