@@ -7,11 +7,12 @@ import subprocess
 import tempfile
 import unittest
 from contextlib import redirect_stderr, redirect_stdout
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from unittest import mock
 
-from tools.evidence.__main__ import select, update
+from tools.evidence.__main__ import select, update, verify
 from tools.evidence.model import Check, EvidenceError, Row, Table
 from tools.evidence.parsing import totals
 from tools.evidence.results import CodeChangedError, Results
@@ -125,6 +126,39 @@ class Evidence(unittest.TestCase):
         self.assertRaisesRegex(EvidenceError, "<!-- evidence: all -->", self.update)
 
         self.assertEqual(self.calls(), [])
+
+    def test_a_table_can_be_on_another_page(self) -> None:
+        self.update()
+        self.write("docs/other.md", PAGE)
+        tables = [*TABLES, replace(TABLES[0], page="docs/other.md")]
+        self.assertRaisesRegex(EvidenceError, "docs/other.md", verify, tables, Results(self.root))
+
+        update(tables, [], Results(self.root))
+
+        self.assertEqual((self.root / "docs/other.md").read_text(), self.page())
+
+    def test_a_release_needs_the_tables_of_its_code_but_no_logs(self) -> None:
+        self.update()
+        shutil.rmtree(self.root / "target/evidence")
+        self.verify()
+
+        self.write("src/new.rs", "new")
+        self.assertRaisesRegex(EvidenceError, "not written for this code", self.verify)
+
+    def test_a_release_is_refused_for_each_check_that_failed_or_has_not_run(self) -> None:
+        self.script("a", "exit 1")
+        self.assertRaises(EvidenceError, self.update, "chunks")
+
+        self.assertRaisesRegex(EvidenceError, "chunks failed\n.*single has not run", self.verify)
+
+    def test_a_release_is_refused_if_a_row_was_deleted(self) -> None:
+        self.update()
+        self.write("docs/evidence.md", self.page().replace("| Single | 600 |\n", ""))
+
+        self.assertRaisesRegex(EvidenceError, "single has not run", self.verify)
+
+    def verify(self) -> None:
+        verify(TABLES, Results(self.root))
 
     def update(self, *names: str) -> None:
         with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):

@@ -23,12 +23,22 @@ def parse(name: str, output: str) -> str:
 
 
 class Commands(unittest.TestCase):
-    def test_the_page_has_the_markers_of_every_table_in_order(self) -> None:
-        text = (ROOT / "docs/evidence.md").read_text()
+    def test_every_table_has_markers_that_enclose_no_others(self) -> None:
+        for table in TABLES:
+            text = (ROOT / table.page).read_text()
+            start, end = page.locate(text, table)
 
-        offsets = [offset for table in TABLES for offset in page.locate(text, table)]
+            self.assertNotIn("<!--", text[start:end])
 
-        self.assertEqual(offsets, sorted(offsets))
+    def test_the_simulations_run_last(self) -> None:
+        simulations = [check.name for check in select(simulation.tables(1), [])]
+
+        self.assertEqual(list(CHECKS)[-len(simulations) :], simulations)
+
+    def test_every_earlier_release_is_upgraded(self) -> None:
+        _, *earlier = re.findall(r"^## \d", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+
+        self.assertGreaterEqual(len(set(CHECKS["upgrade"].commands)), len(earlier))
 
     def test_every_target_exists(self) -> None:
         targets = " ".join(line for line in makefile_lines() if line.startswith(".PHONY:")).split()
@@ -61,6 +71,7 @@ class Parsers(unittest.TestCase):
             "jobs": "5 periods, with 1 restarts, 1 outages and 25 requests",
             "page": "2,000 locks held, 2 of 2 page loads counted all 200 waiters",
             "parity": "Pairs of these events | 3 | 105 / 116 | 336 / 336 | 336 / 336 | 11.2 / 11.2 | 0 / 0",
+            "pauses": "One server | `resume` | 0.1 s, continues | 0.3 s, **ends** | 0.3 s, continues | 0.2 s",
             "replace": "5,127 cycles and 5 replacements",
             "run": "In 2 trials",
             "sweep-changes": "| 2,652 | 0",
@@ -97,6 +108,36 @@ class Parsers(unittest.TestCase):
         self.assertIn("221.6 ms instead of 294.1 ms", few)
         self.assertIn("5.0 µs instead of 294.1 ms", many)
         self.assertIn("657 grants and 6 node restarts. Overlaps without the quarantine: 9.", majority)
+
+    def test_upgrades_need_all_runs_of_each_release(self) -> None:
+        self.assertIn("108,388 cycles and 72 restarts", parse("upgrade", recorded("upgrade") * 2))
+        self.assertRaises(EvidenceError, parse, "upgrade", recorded("upgrade") + "== upgrade from 362faa5\n")
+
+    def test_steady_separates_its_phases(self) -> None:
+        output = (
+            "healthy: 1000 cycles/s for 600 s, 0 failed, up to 5000 index entries and 1.5 MB per node\n"
+            "one node down: 300 cycles/s for 600 s, 0 failed, up to 7 index entries and 2.5 MB per node\n"
+            "20 of 20 daily jobs keep their periods, 20 on every node\n"
+        )
+
+        healthy, outage = parse("steady", output).splitlines()
+
+        self.assertIn("600 s at 1,000 per second. A node had up to 5,000 hold index entries", healthy)
+        self.assertIn("2.5 MB. All 20 daily jobs", outage)
+        self.assertRaises(EvidenceError, parse, "steady", output.replace("0 failed", "10 failed"))
+
+    def test_migration_needs_both_drop_ins(self) -> None:
+        passed = {"redis": 9, "both": 9, "redlockd": 7}
+        python = "".join(f"redis in the stage {stage}: {count} of 9 passed\n" for stage, count in passed.items())
+        node = "    # 288 grants\n    # 228 grants\n"
+
+        self.assertRegex(parse("migration", python * 2 + node), "14 of 18 in `redlockd`.*\n.* 516 grants")
+        self.assertRaises(EvidenceError, parse, "migration", python + "skipped: everything")
+
+    def test_pauses_omits_no_row(self) -> None:
+        new_row = recorded("pauses").splitlines()[-1].replace("Three", "Five")
+
+        self.assertRaises(EvidenceError, parse, "pauses", recorded("pauses") + new_row)
 
     def test_conformance_needs_every_client(self) -> None:
         client = "test table::java ... \x1b[0m2400 of 2400 cases pass\n"

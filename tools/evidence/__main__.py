@@ -1,4 +1,4 @@
-"""Runs the checks that have no result for the current code, and writes the tables of docs/evidence.md."""
+"""Runs the checks that have no result for the current code, and writes their tables in docs/."""
 
 import argparse
 import sys
@@ -6,15 +6,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from subprocess import CalledProcessError
 
-from . import page, parity, servers, simulation
+from . import page, parity, pauses, servers, simulation
 from .model import Check, EvidenceError, Table
 from .results import CodeChangedError, Results
 
 
 def all_tables(code_hash: str) -> list[Table]:
+    """Returns the tables in running order. Real servers come first, because CI already runs short simulations."""
     # New code gets new seeds, and a resumed run keeps its own.
     first_seed = int(code_hash, 16) % 1_000_000_000
-    return [*simulation.tables(first_seed), parity.TABLE, servers.TABLE]
+    return [servers.TABLE, pauses.TABLE, parity.TABLE, *simulation.tables(first_seed)]
 
 
 def select(tables: Sequence[Table], names: Sequence[str]) -> list[Check]:
@@ -30,9 +31,8 @@ def select(tables: Sequence[Table], names: Sequence[str]) -> list[Check]:
 
 def update(tables: Sequence[Table], checks: Sequence[Check], results: Results) -> None:
     """Runs `checks` and writes all tables. A failed check raises an error after the others have run."""
-    file = results.root / "docs/evidence.md"
     for table in tables:
-        page.locate(file.read_text(encoding="utf-8"), table)
+        page.locate(page.read(table, results), table)
 
     failed = []
     for check in checks:
@@ -42,9 +42,17 @@ def update(tables: Sequence[Table], checks: Sequence[Check], results: Results) -
             print(f"{check.name}: {error}", file=sys.stderr)
             failed.append(check.name)
 
-    file.write_text(page.render(file.read_text(encoding="utf-8"), tables, results), encoding="utf-8")
+    for table in tables:
+        page.write(table, results)
     if failed:
         raise EvidenceError(f"these checks failed: {', '.join(failed)}")
+
+
+def verify(tables: Sequence[Table], results: Results) -> None:
+    """Raises an error unless the manual has a result of the current code in every row."""
+    gaps = "".join(f"\n  {table.page}: {gap}" for table in tables for gap in page.gaps(table, results))
+    if gaps:
+        raise EvidenceError(f"code hash {results.code_hash} lacks results; run `make evidence` and commit docs/:{gaps}")
 
 
 def print_progress(tables: Sequence[Table], checks: Sequence[Check], results: Results) -> None:
@@ -60,11 +68,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="evidence", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="run only these checks or tables")
     parser.add_argument("--list", action="store_true", help="print the checks and their progress, and exit")
+    parser.add_argument("--verify", action="store_true", help="run nothing; fail unless all tables are up to date")
     arguments = parser.parse_args()
 
     results = Results(Path(__file__).resolve().parents[2])
     tables = all_tables(results.code_hash)
     checks = select(tables, arguments.names)
+
+    if arguments.verify:
+        verify(tables, results)
+        print(f"Every row has a result for code hash {results.code_hash}.")
+        return
 
     print(f"Logs: {results.directory}", flush=True)
     if arguments.list:

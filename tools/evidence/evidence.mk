@@ -1,6 +1,6 @@
 # The published test results
 
-## evidence: Run the long checks and write the tables of docs/evidence.md (ARGS=--list)
+## evidence: Run the long checks and write their tables in docs/ (ARGS=--help)
 evidence:
 	$(PYTHON) -B -m tools.evidence $(ARGS)
 

@@ -1,4 +1,4 @@
-"""The tables of the page, and the checks that fill them."""
+"""The tables of the manual, and the checks that fill them."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -37,3 +37,4 @@ class Table:
     columns: Sequence[str]
     checks: Sequence[Check]
     note: str = ""
+    page: str = "docs/evidence.md"

@@ -1,13 +1,14 @@
 """The checks on real servers. A result states only what its test prints or asserts."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from .model import Check, Row, Table
 from .parsing import DURATION, figures, find_all, totals
 
-#: The commit from which the proxies are upgraded.
-PREVIOUS_RELEASE = "2856f8f6"
+MAKEFILE = Path(__file__).resolve().parents[2] / "tests/servers/servers.mk"
 
 ROLLING_SUMMARY = r"(\d+) restarts in \d+ s: (\d+) pairs of \d+ that were due, 0 calls failed"
 PERCENTILES = rf"median {DURATION}, 99 % {DURATION}, longest {DURATION}, of [1-9]\d*"
@@ -39,6 +40,39 @@ def _majority(output: str) -> str:
 def _rolling(output: str, *, tests: int, events: str = "restarts") -> str:
     restarts, cycles = totals(ROLLING_SUMMARY, output, tests)
     return f"No overlap, failed request or lost lease in {cycles} cycles and {restarts} {events}."
+
+
+def _upgrades(output: str) -> str:
+    releases = find_all(r"== upgrade from \w+", output)
+    return _rolling(output, tests=3 * len(releases))
+
+
+def _steady(phase: str, output: str) -> str:
+    rate, seconds, entries, megabytes = figures(
+        rf"{phase}: (\d+) cycles/s for (\d+) s, 0 failed, up to (\d+) index entries and ([\d.]+) MB per node", output
+    )
+    [jobs] = figures(r"\b(\d+) of \1 daily jobs keep their periods", output)
+    return (
+        f"No cycle failed in {seconds} s at {rate} per second. A node had up to {entries} hold index entries "
+        f"and used up to {megabytes} MB. All {jobs} daily jobs kept their periods."
+    )
+
+
+def _python_migration(output: str) -> str:
+    stages = []
+    for stage in ("redis", "both", "redlockd"):
+        passed, tests = totals(rf" in the stage {stage}: (\d+) of (\d+) passed", output)
+        stages.append(f"{passed} of {tests} in `{stage}`")
+    return (
+        f"No overlap. Of the libraries' tests, {', '.join(stages)} passed. "
+        "The others are [known differences](../clients/python/tests/migration/upstream_failures.txt)."
+    )
+
+
+def _node_migration(output: str) -> str:
+    # Each of Node's test reporters has its own one-character prefix.
+    [grants] = totals(r"(?m)^ *\S (\d+) grants$", output, 2)
+    return f"No overlap in {grants} grants. Workers overlapped if they skipped the stage `both`."
 
 
 def _groups(output: str) -> str:
@@ -156,6 +190,18 @@ def _check(arguments: str, *rows: tuple[str, Callable[[str], str]]) -> Check:
     return Check(arguments.split()[0].removeprefix("prove-"), [command], [create_row(*row) for row in rows])
 
 
+def _upgrade_check() -> Check:
+    """Returns a check with one command for each release that `make prove-upgrade` lists."""
+    [(commits,)] = find_all(r"\$\(or \$\(FROM\),([\w ]+)\)", MAKEFILE.read_text(encoding="utf-8"), 1)
+    commands = [f"make prove-upgrade FROM={commit}" for commit in commits.split()]
+    scenario = (
+        f"Three proxies with a counter server are upgraded in turn from each of the {len(commands)} earlier releases "
+        "and rolled back, under load. "
+        "This is repeated with only the old version's documented ACL rules, for both fencing counters."
+    )
+    return replace(_check("prove-upgrade", (scenario, _upgrades)), commands=commands)
+
+
 CHECKS = (
     _check(
         "prove-restarts RESTARTS=100",
@@ -178,13 +224,23 @@ CHECKS = (
             partial(_rolling, tests=2),
         ),
     ),
+    _upgrade_check(),
     _check(
-        f"prove-upgrade FROM={PREVIOUS_RELEASE}",
+        "prove-steady",
         (
-            "Three proxies with a counter server are upgraded in turn from the previous release and rolled back, "
-            "under load. This is repeated with only the old version's documented ACL rules, for both fencing counters.",
-            partial(_rolling, tests=3),
+            "Each cycle locks a new name with a timeout of one hour, on three nodes that are 1 ms away.",
+            partial(_steady, "healthy"),
         ),
+        ("The same, with one node down.", partial(_steady, "one node down")),
+    ),
+    _check(
+        "prove-migration",
+        (
+            "Workers that use redis-py go through the [stages](migration.md) and back, on one Redis and on a "
+            "Redis Cluster. Tests of redis-py and RedBeat run in each stage, with up to three attempts each.",
+            _python_migration,
+        ),
+        ("Workers that use node-redlock go through the same stages.", _node_migration),
     ),
     _check(
         "prove-jobs PERIODS=300",
