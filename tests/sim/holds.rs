@@ -60,7 +60,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
 
 impl ScenarioDriver {
     /// Acquires a long hold whose requests do not reach the servers `missed`.
-    async fn long_hold(
+    pub async fn long_hold(
         &self,
         proxy: usize,
         missed: &[usize],
@@ -71,7 +71,7 @@ impl ScenarioDriver {
     }
 
     /// Waits until every plain lease has expired, and requires that the lock is still held.
-    async fn require_hold(&self, proxy: usize) {
+    pub async fn require_hold(&self, proxy: usize) {
         self.wait(2 * TTL_MS).await;
         self.require(
             "no lock for a rival",

@@ -23,6 +23,7 @@ mod distant;
 mod fairness;
 mod faults;
 mod healing;
+mod hold_pruning;
 mod holds;
 mod jobs;
 mod late_replies;

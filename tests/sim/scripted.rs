@@ -20,8 +20,8 @@ use crate::sample_size::sample_of;
 use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
 use crate::{
-    client_responses, counters, distant, fairness, holds, jobs, late_replies, late_tombstones,
-    leases, membership, migration, migration_faults, reconfiguration, repairs,
+    client_responses, counters, distant, fairness, hold_pruning, holds, jobs, late_replies,
+    late_tombstones, leases, membership, migration, migration_faults, reconfiguration, repairs,
 };
 
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
@@ -85,6 +85,7 @@ pub fn all() -> Vec<ScriptedScenario> {
         migration_faults::scenarios(),
         reconfiguration::scenarios(),
         holds::scenarios(),
+        hold_pruning::scenarios(),
         distant::scenarios(),
         fairness::scenarios(),
         jobs::scenarios(),

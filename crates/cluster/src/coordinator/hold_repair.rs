@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::operations::long_hold::{
-    DesiredHoldState, Hold, HoldIndex, LockValuesByNode, NodeHoldUpdate,
+    DesiredHoldState, Hold, HoldIndex, IndexUpdate, LockValuesByNode, NodeHoldUpdate,
 };
 use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
@@ -28,9 +29,9 @@ use crate::node::lua_scripts::{CopyPrecondition, pack};
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Operation};
 
-/// The number of long holds read or copied per Redis call. A call delays other operations by less
-/// than 1 ms.
-pub(crate) const HOLD_BATCH_SIZE: usize = 50;
+/// The number of long holds read or copied per Redis call. A call delays other operations, but
+/// smaller batches would need too many round trips to keep up with new holds.
+pub(crate) const HOLD_BATCH_SIZE: usize = 200;
 
 /// One page of a node's list of long holds, with each entry's remaining milliseconds.
 pub(crate) type HoldIndexPage = Vec<(Arc<str>, u64)>;
@@ -43,16 +44,23 @@ pub(crate) fn index_page(reply: Reply) -> Result<(HoldIndexPage, Option<Arc<str>
     Ok((page, next))
 }
 
-async fn read_index(link: &NodeLink, env: &dyn Env) -> Result<HoldIndexPage, NodeErrorKind> {
-    let mut members = Vec::new();
+/// Adds the members of `node` to `index` page by page, so that a large index delays no request.
+async fn read_index(
+    link: &NodeLink,
+    env: &dyn Env,
+    node: NodeIndex,
+    index: &Mutex<HoldIndex>,
+) -> Result<(), NodeErrorKind> {
     let mut cursor = Some(Arc::from("0"));
     while let Some(from) = cursor {
         let (reply, _) = ask(link, Operation::read_hold_index(from), env).await;
         let (page, next) = index_page(reply)?;
-        members.extend(page);
+        for (member, ms) in &page {
+            index.lock().add(node, member, *ms);
+        }
         cursor = next;
     }
-    Ok(members)
+    Ok(())
 }
 
 fn error_of(reply: Reply) -> NodeErrorKind {
@@ -98,6 +106,8 @@ pub(crate) struct HoldReplicationResult {
 pub(crate) struct HoldReplicationTotals {
     pub(crate) writes: usize,
     pub(crate) failures: usize,
+    /// The number of ended holds whose index members were changed on every node that was read.
+    pub(crate) index_updates: usize,
 }
 
 /// Read and write access to the long holds on some nodes of one group.
@@ -132,34 +142,31 @@ impl<'a> HoldStore<'a> {
         key_prefix: &'a str,
         (quorum, nodes): (Quorum, NodeSet),
     ) -> (Self, Option<NodeErrorKind>) {
-        let mut store = Self {
-            links,
-            env,
-            key_prefix,
-            quorum,
-            nodes: NodeSet::default(),
-            index: HoldIndex::default(),
-        };
+        let index = Mutex::default();
+        let reads = nodes.iter().map(|node| read_index(&links[node], env, node, &index));
+        let outcomes = join_all(reads).await;
 
+        let mut replied = NodeSet::default();
         let mut error = None;
-        let indexes = join_all(nodes.iter().map(|node| read_index(&links[node], env))).await;
-        for (node, members) in nodes.iter().zip(indexes) {
-            match members {
-                Ok(members) => {
-                    for (member, ms) in &members {
-                        store.index.add(node, member, *ms);
-                    }
-                    store.nodes = store.nodes.with(node);
-                }
+        for (node, outcome) in nodes.iter().zip(outcomes) {
+            match outcome {
+                Ok(()) => replied = replied.with(node),
                 Err(why) => error = Some(why),
             }
         }
-        (store, error)
+
+        let index = index.into_inner();
+        (Self { links, env, key_prefix, quorum, nodes: replied, index }, error)
     }
 
     /// Returns the names of the locks that the nodes list as having a long hold, in sorted order.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.index.keys().filter_map(|key| key.strip_prefix(self.key_prefix))
+    }
+
+    /// Returns the number of members in the largest hold index, when it was read.
+    pub(crate) fn index_size(&self) -> usize {
+        self.index.size()
     }
 
     pub(crate) fn nodes(&self) -> NodeSet {
@@ -182,6 +189,26 @@ impl<'a> HoldStore<'a> {
 
     /// Reads `keys` on every node of this store.
     pub(crate) async fn read<'k>(
+        &'k self,
+        keys: &'k [Key],
+    ) -> Result<Vec<LockValuesByNode<'k>>, NodeErrorKind> {
+        let may_be_pruned = |reading: &LockValuesByNode<'_>| {
+            reading.best_copy().is_some_and(|hold| hold.may_be_pruned())
+        };
+        let mut readings = self.read_once(keys).await?;
+
+        // A release in flight looks like a pruned hold, whose copy would block the lock again.
+        if readings.iter().any(may_be_pruned) {
+            for (first, second) in readings.iter_mut().zip(self.read_once(keys).await?) {
+                if may_be_pruned(first) {
+                    *first = second;
+                }
+            }
+        }
+        Ok(readings)
+    }
+
+    async fn read_once<'k>(
         &'k self,
         keys: &'k [Key],
     ) -> Result<Vec<LockValuesByNode<'k>>, NodeErrorKind> {
@@ -218,13 +245,20 @@ impl<'a> HoldStore<'a> {
     /// Repairs missing and outdated copies of long holds on this store's nodes.
     ///
     /// `role_of` returns the group's role for a lock name, and is called after the nodes were read.
+    /// Prunes ended holds if an index has more than half of `index_limit` members.
     /// Fails unless a quorum then stores every long hold that might still be active.
     pub(crate) async fn repair(
         &self,
+        index_limit: usize,
         role_of: impl Fn(&str) -> GroupRoleInRepair,
     ) -> Result<HoldReplicationTotals, NodeErrorKind> {
         let mut totals = HoldReplicationTotals::default();
         let mut outcome = Ok(());
+
+        let prunes = self.index.needs_pruning(index_limit);
+        if prunes {
+            totals.index_updates += self.update_index(&self.index.prune_unlisted()).await;
+        }
 
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
@@ -234,10 +268,18 @@ impl<'a> HoldStore<'a> {
             let mut index_updates = Vec::new();
             let mut deletions = Vec::new();
             for ((name, key), reading) in names.iter().zip(&keys).zip(&readings) {
-                goals.push(match role_of(name) {
+                let role = role_of(name);
+                if role == GroupRoleInRepair::Serves {
+                    index_updates.extend(reading.index_updates(prunes));
+                } else if prunes {
+                    index_updates.extend(reading.prune());
+                }
+
+                goals.push(match role {
                     GroupRoleInRepair::Serves => {
-                        index_updates.extend(reading.index_updates());
-                        self.goal(reading.best_copy(), Some(reading))
+                        // The missing node can still show whether such a hold has ended.
+                        let hold = reading.best_copy().filter(|hold| !hold.may_be_pruned());
+                        self.goal(hold, Some(reading))
                     }
                     GroupRoleInRepair::Undecided => self.goal(reading.best_copy(), None),
                     GroupRoleInRepair::Receives => self.goal(None, None),
@@ -248,9 +290,7 @@ impl<'a> HoldStore<'a> {
                 });
             }
 
-            if !index_updates.is_empty() {
-                self.ask_all(Operation::update_hold_index(&index_updates)).await;
-            }
+            totals.index_updates += self.update_index(&index_updates).await;
             let copied = self
                 .copy_to_quorum(self, &keys, &readings, &goals, &CopyPrecondition::Always)
                 .await;
@@ -269,6 +309,19 @@ impl<'a> HoldStore<'a> {
         outcome.map(|()| totals)
     }
 
+    /// Sends `updates` to every node. Returns the number that all nodes have applied.
+    async fn update_index(&self, updates: &[IndexUpdate]) -> usize {
+        let mut applied = 0;
+        // One name can have thousands of ended holds.
+        for batch in updates.chunks(HOLD_BATCH_SIZE) {
+            let replies = self.ask_all(Operation::update_hold_index(&batch.concat())).await;
+            if replies.iter().all(|(_, (reply, _))| *reply == Reply::Yes) {
+                applied += batch.len();
+            }
+        }
+        applied
+    }
+
     /// Deletes the long holds on a key that has moved to another group. `table` is the routing
     /// table version.
     async fn drop_holds(
@@ -277,15 +330,18 @@ impl<'a> HoldStore<'a> {
         hold: Option<Hold>,
         table: u64,
     ) -> Result<HoldReplicationTotals, NodeErrorKind> {
-        let entries = self
-            .index
-            .entry_texts(key)
-            .flat_map(|(entry, nodes)| nodes.iter().map(move |node| (node, entry.clone())));
-        let deletions = entries.map(|(node, entry)| {
-            self.ask(node, Operation::drop_moved_hold(key.clone(), entry, table))
-        });
+        let mut deletions = Vec::new();
+        for (entry, nodes) in self.index.entry_texts(key) {
+            let op = Operation::drop_moved_hold(key.clone(), entry, table);
+            deletions.extend(nodes.iter().map(|node| (node, op.clone())));
+        }
 
-        let replies = join_all(deletions).await;
+        // The entries of one busy name would overflow a node's queue if sent at once.
+        let mut replies = Vec::new();
+        for batch in deletions.chunks(HOLD_BATCH_SIZE) {
+            let requests = batch.iter().map(|(node, op)| self.ask(*node, op.clone()));
+            replies.extend(join_all(requests).await);
+        }
         if replies.iter().any(|(reply, _)| *reply != Reply::Yes) {
             return Err(NodeErrorKind::ServerError(
                 "a node failed to delete its copy of a long hold whose lock has migrated to \
@@ -297,7 +353,7 @@ impl<'a> HoldStore<'a> {
         if let Some(hold) = hold {
             self.ask_all(delete_metadata(lease_id(hold.value.as_str().as_bytes()))).await;
         }
-        Ok(HoldReplicationTotals { writes: replies.len(), failures: 0 })
+        Ok(HoldReplicationTotals { writes: replies.len(), ..Default::default() })
     }
 
     /// Copies long holds to every node of this store, using [`Self::copy`]. Fails unless a quorum
@@ -323,6 +379,7 @@ impl<'a> HoldStore<'a> {
             None => Ok(HoldReplicationTotals {
                 writes: outcomes.iter().map(|outcome| outcome.writes).sum(),
                 failures: outcomes.iter().map(|outcome| outcome.failures).sum(),
+                index_updates: 0,
             }),
         }
     }

@@ -50,6 +50,11 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 /// The minimum pause after a repair of long holds, as a multiple of the time that the repair took.
 const PAUSE_FACTOR: u32 = 20;
 
+/// The hold activity, such as grants, after which the pause shrinks to [`RETRY_DELAY`].
+///
+/// Only a repair removes ended holds from the index, so the index would fill up in a long pause.
+const MAX_UNREPAIRED_ACTIVITY: u32 = 1_000;
+
 /// Returns a counter that changes with the hold activity of any worker thread of `group`.
 fn hold_activity(group: &NodeGroup) -> u32 {
     group.coordinators().map(|shard| shard.hold_activity()).fold(0, u32::wrapping_add)
@@ -72,24 +77,28 @@ fn log_repair(group: &NodeGroup, outcome: &Result<HoldReplicationTotals, NodeErr
 impl NodeGroupRouter {
     /// Copies each group's long holds to the nodes that lack them, whenever a node might have
     /// missed a write. Never returns.
-    pub(super) async fn run_hold_repairs(&self) {
+    ///
+    /// `index_limit` is the capacity of a node's hold index. Only the simulation changes it.
+    #[doc(hidden)]
+    pub async fn run_hold_repairs(&self, index_limit: usize) {
         join_all(self.all.iter().map(async |versions| {
             loop {
-                self.repair_holds_of(versions.current()).await;
+                self.repair_holds_of(versions.current(), index_limit).await;
             }
         }))
         .await;
     }
 
     /// Repairs the long holds of `group` until its node addresses are reloaded.
-    async fn repair_holds_of(&self, group: &NodeGroup) {
+    async fn repair_holds_of(&self, group: &NodeGroup, index_limit: usize) {
         let coordinator = group.first();
         let settle_delay = (SETTLE_PROBES * coordinator.probe_interval()).min(REPAIR_INTERVAL);
         let mut last_topology = None;
         let mut last_activity = hold_activity(group);
         let mut has_holds = false;
         let mut due = self.now() + settle_delay;
-        let mut pause = RETRY_DELAY;
+        let mut repaired_activity = last_activity;
+        let mut pause_ends = self.now();
 
         while !coordinator.is_replaced() {
             let quorum = coordinator.quorum();
@@ -104,7 +113,11 @@ impl NodeGroupRouter {
             last_topology = topology;
 
             let activity = hold_activity(group);
+            if activity.wrapping_sub(repaired_activity) >= MAX_UNREPAIRED_ACTIVITY {
+                pause_ends = self.now();
+            }
             if activity != last_activity {
+                let pause = RETRY_DELAY.max(pause_ends.saturating_duration_since(self.now()));
                 let delay = if is_urgent { pause } else { settle_delay };
                 due = due.min(self.now() + delay);
             }
@@ -122,7 +135,10 @@ impl NodeGroupRouter {
                     let store = coordinator.hold_store(coordinator.key_prefix()).await?;
                     has_holds = store.names().next().is_some();
                     nodes_read = store.nodes().count();
-                    store.repair(|name| self.role_in_repair(group, name, changes)).await
+                    self.metrics().hold_index_entries(&group.name, store.index_size());
+                    store
+                        .repair(index_limit, |name| self.role_in_repair(group, name, changes))
+                        .await
                 };
                 let outcome = repair.await;
                 log_repair(group, &outcome);
@@ -131,12 +147,14 @@ impl NodeGroupRouter {
                 // ends meanwhile gets its tombstone from the release.
                 let is_done = outcome == Ok(HoldReplicationTotals::default())
                     && (!has_holds || nodes_read >= voters.count());
-                pause = RETRY_DELAY;
+                let mut pause = RETRY_DELAY;
                 if outcome.is_ok() {
                     pause = pause.max(PAUSE_FACTOR * (self.now() - started));
                 }
                 let delay = if is_done { REPAIR_INTERVAL } else { pause };
                 due = self.now() + delay;
+                pause_ends = self.now() + pause;
+                repaired_activity = activity;
             }
 
             self.env().sleep_until(self.now() + POLL_INTERVAL).await;

@@ -11,6 +11,7 @@ use redlockd_engine::keyspace::routing_table::{
     MigrationPhase, MigrationTransition, PrefixPlacement, RoutingTable,
 };
 use redlockd_engine::mutant;
+use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
 use redlockd_engine::operations::migration::{
     ABORT_TIMEOUT, CommitVoteCounters, CommitVoteReading, MigrationState, MigrationStep, next_step,
 };
@@ -73,7 +74,7 @@ impl NodeGroupRouter {
     pub fn run_migrations(self: Arc<Self>) -> BoxFuture<'static, ()> {
         // Boxing makes this crate compile the loops, which shortens the build of the last crate.
         Box::pin(async move {
-            join(self.drive_migrations(), self.run_hold_repairs()).await;
+            join(self.drive_migrations(), self.run_hold_repairs(MAX_INDEX_SIZE)).await;
         })
     }
 

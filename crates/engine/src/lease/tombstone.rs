@@ -16,7 +16,7 @@ use super::LockValue;
 use super::identity::{LeaseForm, LeaseIdentity, LeaseSecret, is_later_version};
 
 /// The marker that a node adds to its tombstone set when it drops entries to limit the set's size.
-const OVERFLOW_MARKER: &str = "overflow";
+pub(crate) const OVERFLOW_MARKER: &str = "overflow";
 
 /// The lowest attempt number that an adoption can have.
 const FIRST_ATTEMPT: u64 = 1;

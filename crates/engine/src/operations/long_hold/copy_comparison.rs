@@ -3,13 +3,12 @@
 //! The comparison finds the authoritative copy, and detects holds that have ended.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use super::index::{HoldIndex, entry_text};
+use super::index::HoldIndex;
 use super::{Hold, HoldEvidence};
 use crate::lease::LockValue;
 use crate::lease::identity::{LeaseForm, LeaseIdentity, is_later_version};
-use crate::lease::tombstone::{deletion_member, lease_hash};
+use crate::lease::tombstone::lease_hash;
 use crate::quorum::vote_tally::{MembershipProof, VoteTally};
 use crate::quorum::{NodeIndex, Quorum};
 use crate::recovery::key_recovery_plan::threshold;
@@ -61,18 +60,20 @@ impl<'a> LockValuesByNode<'a> {
         self.nodes.record(node, Some(stored), vote);
     }
 
-    fn contents(&self) -> impl Iterator<Item = (NodeIndex, Option<&StoredLock>)> + Clone {
+    pub(super) fn contents(
+        &self,
+    ) -> impl Iterator<Item = (NodeIndex, Option<&StoredLock>)> + Clone {
         self.nodes
             .replies()
             .enumerate()
             .filter_map(|(node, read)| Some((node, read.as_ref()?.as_ref())))
     }
 
-    fn stored(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock)> + Clone {
+    pub(super) fn stored(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock)> + Clone {
         self.contents().filter_map(|(node, content)| Some((node, content?)))
     }
 
-    fn has_voting_quorum(&self, matches: impl Fn(Option<&StoredLock>) -> bool) -> bool {
+    pub(super) fn has_voting_quorum(&self, matches: impl Fn(Option<&StoredLock>) -> bool) -> bool {
         self.nodes.has_quorum(|read| read.as_ref().is_some_and(|content| matches(content.as_ref())))
     }
 
@@ -86,7 +87,7 @@ impl<'a> LockValuesByNode<'a> {
     ///
     /// `hash` identifies the lease. A [guard](crate::lease::resync_guard) or a shared lock proves
     /// nothing, because either can hide the lease.
-    fn lacks(&self, content: Option<&StoredLock>, hash: u128) -> bool {
+    pub(super) fn lacks(&self, content: Option<&StoredLock>, hash: u128) -> bool {
         let Some(stored) = content else { return true };
         if stored.is_guard() || stored.sharers > 0 {
             return false;
@@ -156,7 +157,7 @@ impl<'a> LockValuesByNode<'a> {
             .indexed()
             .filter(|copy| copy.lease.key == lease.key && self.form_of(&copy.lease).is_some())
             .collect();
-        let form = live.iter().filter_map(|copy| self.form_of(&copy.lease)).max()?;
+        let mut form = live.iter().filter_map(|copy| self.form_of(&copy.lease)).max()?;
         let latest = live
             .iter()
             .reduce(|one, other| if other.lease.is_later_than(&one.lease) { other } else { one })?;
@@ -165,6 +166,18 @@ impl<'a> LockValuesByNode<'a> {
         let is_confirmed = self.is_confirmed(lease);
         if self.index.tombstones.is_in_doubt(self.key, &latest.lease) && !is_confirmed {
             return None;
+        }
+
+        let mut evidence =
+            if is_confirmed { HoldEvidence::Confirmed } else { HoldEvidence::Possible };
+        let mut may_be_pruned = self.index.tombstones.has_overflowed() && !is_confirmed;
+        if mutant!("pruned-hold-is-revived") {
+            may_be_pruned = false;
+        }
+        // A copy must keep blocking the lock, but must not give an ended lease a quorum.
+        if may_be_pruned && form == LeaseForm::Active {
+            form = LeaseForm::MinimumHold;
+            evidence = HoldEvidence::MayBePruned;
         }
 
         let mut value = LockValue::parse(text_of(latest.stored)?)?;
@@ -179,7 +192,6 @@ impl<'a> LockValuesByNode<'a> {
             return None;
         }
 
-        let evidence = if is_confirmed { HoldEvidence::Confirmed } else { HoldEvidence::Possible };
         Some(Hold { value, left_ms, evidence })
     }
 
@@ -247,48 +259,5 @@ impl<'a> LockValuesByNode<'a> {
             .filter_map(|lease| self.merge(&lease, 1))
             .max_by_key(|hold| hold.left_ms)?;
         Some(Hold { evidence: HoldEvidence::Surviving, ..hold })
-    }
-
-    /// Returns the writes that bring every node's hold index up to date after holds have ended.
-    ///
-    /// Each write is a sorted set member and its TTL in milliseconds. A TTL of zero removes the
-    /// member.
-    ///
-    /// A hold is removed from the index once all nodes can vote and none stores the hold. Until
-    /// then, the hold's end is recorded in a tombstone, because a later quorum may consist of nodes
-    /// that still store it and nodes that lost their data.
-    pub fn index_updates(&self) -> Vec<(Arc<str>, u64)> {
-        let is_complete =
-            self.nodes.voters(Option::is_some).count() == self.nodes.quorum().listed();
-
-        let mut updates = Vec::new();
-        for (hash, entry) in self.index.entries(self.key) {
-            if is_complete && self.contents().all(|(_, content)| self.lacks(content, hash)) {
-                updates.extend(self.index.endings(hash).map(|(text, _)| (text.clone(), 0)));
-                updates.push((entry_text(self.key, hash), 0));
-            } else if let Some(tombstone) = self.missing_tombstone(hash) {
-                updates.push((tombstone, entry.left_ms.max(1)));
-            }
-        }
-        updates
-    }
-
-    /// Returns the tombstone for the lease with this hash, if a quorum lacks the lease and a node
-    /// that was read lacks the tombstone.
-    fn missing_tombstone(&self, hash: u128) -> Option<Arc<str>> {
-        if mutant!("ended-hold-gets-no-tombstone") {
-            return None;
-        }
-        if !self.has_voting_quorum(|content| self.lacks(content, hash)) {
-            return None;
-        }
-
-        let tombstone = Arc::<str>::from(deletion_member(hash));
-        let existing = self.index.endings(hash).find(|(text, _)| **text == tombstone);
-        let stored_on = existing.map(|(_, member)| member.nodes).unwrap_or_default();
-        if self.contents().all(|(node, _)| stored_on.has(node)) {
-            return None;
-        }
-        Some(tombstone)
     }
 }

@@ -1,13 +1,14 @@
 //! The hold index: the Redis sorted set in which each node lists its [long holds](super).
 //!
 //! A member is either an entry or a [tombstone](crate::lease::tombstone), which records that a
-//! hold's lease has ended. An entry consists of `h`, the lease's hash and the Redis key.
+//! hold's lease has ended. An entry consists of `h`, the lease's hash and the Redis key. The
+//! member `overflow` records that tombstones were pruned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::lease::identity::LeaseIdentity;
-use crate::lease::tombstone::{Tombstones, lease_hash};
+use crate::lease::tombstone::{OVERFLOW_MARKER, Tombstones, lease_hash};
 use crate::quorum::NodeIndex;
 use crate::quorum::node_incarnation::NodeSet;
 
@@ -27,12 +28,19 @@ pub struct HoldIndex {
     /// The records of ended leases, keyed by lease hash and then by sorted set member.
     endings: BTreeMap<u128, BTreeMap<Arc<str>, HoldIndexMember>>,
     pub(super) tombstones: Tombstones,
+    /// The number of members on each node.
+    sizes: BTreeMap<NodeIndex, usize>,
 }
 
 impl HoldIndex {
     /// Adds one member of a node's index, which expires in `left_ms`. Ignores members in an unknown
     /// format.
     pub fn add(&mut self, node: NodeIndex, text: &str, left_ms: u64) {
+        *self.sizes.entry(node).or_default() += 1;
+        if text == OVERFLOW_MARKER {
+            return self.tombstones.add(text);
+        }
+
         let Some((hash, rest)) = parse_member(text) else { return };
         let member = if is_tombstone(text) {
             self.tombstones.add(text);
@@ -43,6 +51,11 @@ impl HoldIndex {
 
         member.nodes = member.nodes.with(node);
         member.left_ms = member.left_ms.max(left_ms);
+    }
+
+    /// Returns the number of members on the node that has the most.
+    pub fn size(&self) -> usize {
+        self.sizes.values().copied().max().unwrap_or_default()
     }
 
     /// Returns the Redis keys for which a long hold is listed, in sorted order.
@@ -65,6 +78,12 @@ impl HoldIndex {
         hash: u128,
     ) -> impl Iterator<Item = (&Arc<str>, &HoldIndexMember)> {
         self.endings.get(&hash).into_iter().flatten()
+    }
+
+    /// Returns the hashes of the leases that have a tombstone but no entry.
+    pub(super) fn unlisted_leases(&self) -> impl Iterator<Item = u128> {
+        let listed: BTreeSet<_> = self.entries.values().flat_map(BTreeMap::keys).collect();
+        self.endings.keys().filter(move |hash| !listed.contains(hash)).copied()
     }
 
     pub(super) fn nodes_listing(&self, key: &str, lease: &LeaseIdentity) -> NodeSet {

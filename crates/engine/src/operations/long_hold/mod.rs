@@ -17,11 +17,13 @@ use crate::lease::identity::LeaseForm;
 
 mod copy_comparison;
 mod index;
+mod index_cleanup;
 mod replication_write;
 mod requester_metadata;
 
 pub use copy_comparison::LockValuesByNode;
 pub use index::{HoldIndex, is_tombstone};
+pub use index_cleanup::{IndexUpdate, MAX_INDEX_SIZE};
 pub use replication_write::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
 pub use requester_metadata::HoldRequestMetadata;
 
@@ -33,8 +35,8 @@ pub const MAX_HOLD_LIMIT: Duration = Duration::from_secs(400 * 86_400);
 
 /// The TTL of a long hold's metadata while its lease is active.
 ///
-/// Proxies extend it periodically. It is much shorter than a hold, because a release that cancels
-/// the hold leaves the metadata behind.
+/// Proxies extend it periodically. It is much shorter than a hold, because the deletion of the
+/// metadata after a release is best effort.
 pub const ACTIVE_METADATA_TTL: Duration = Duration::from_secs(1_800);
 
 /// The tolerance when comparing a key's remaining time on two nodes, in milliseconds.
@@ -48,6 +50,8 @@ enum HoldEvidence {
     /// It is unknown whether the hold is in force: too few nodes store it to confirm it, and too
     /// few lack it to rule it out.
     Possible,
+    /// No quorum confirms the hold's lease, and a node may have pruned its tombstone.
+    MayBePruned,
     /// A quorum stores the hold.
     ///
     /// A copy of it may therefore overwrite a [guard](crate::lease::resync_guard), the placeholder
@@ -76,6 +80,12 @@ impl Hold {
     /// locked.
     pub fn is_released(&self) -> bool {
         self.value.identity().form == LeaseForm::MinimumHold
+    }
+
+    /// Returns whether this hold is marked as released only because its tombstone may have been
+    /// pruned. Writing it would end a lease that may be valid.
+    pub fn may_be_pruned(&self) -> bool {
+        self.evidence == HoldEvidence::MayBePruned
     }
 
     /// Returns this hold with its lease marked as released. Call this when the lease has expired.

@@ -78,7 +78,7 @@ impl LockValuesByNode<'_> {
         }
 
         let is_overruled = match hold.evidence {
-            HoldEvidence::Possible => false,
+            HoldEvidence::Possible | HoldEvidence::MayBePruned => false,
             HoldEvidence::Confirmed => stored.is_guard(),
             HoldEvidence::Surviving => {
                 stored.is_guard() || LockValue::parse(text).is_some_and(|value| !value.is_bare())
@@ -88,8 +88,10 @@ impl LockValuesByNode<'_> {
             return goal.store(hold, Some(text));
         }
 
+        let is_unconfirmed =
+            matches!(hold.evidence, HoldEvidence::Possible | HoldEvidence::MayBePruned);
         let blocks_instead = match lease {
-            Some(other) => self.is_confirmed(&other) || hold.evidence == HoldEvidence::Possible,
+            Some(other) => self.is_confirmed(&other) || is_unconfirmed,
             None => stored.is_guard() && lasts(stored, hold),
         };
         // Any other value makes the write fail, unless it has gone by then.

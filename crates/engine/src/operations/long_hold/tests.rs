@@ -167,7 +167,7 @@ fn nodes_without_a_vote_never_cause_a_deletion() {
     let mut reading = read(&index, "1a90 - ?");
     reading.record(2, None, None);
     assert_eq!(
-        (reading.step(0, &goal(&reading)), reading.index_updates().len()),
+        (reading.step(0, &goal(&reading)), reading.index_updates(false).len()),
         (NodeHoldUpdate::Keep, 1),
         "only lease 2 has ended"
     );
@@ -202,14 +202,68 @@ fn only_a_released_hold_on_a_quorum_can_be_changed() {
     assert_eq!(apply(&index, "1k90 1k90 -", &change), "1K20 1K20 1K20");
 }
 
+/// Returns the first letter and the seconds of each written member.
+fn describe(updates: Vec<IndexUpdate>) -> String {
+    let words = updates.iter().flatten().map(|(text, ms)| format!("{}{}", &text[..1], ms / 1_000));
+    Vec::from_iter(words).join(" ")
+}
+
+#[test]
+fn the_tombstone_of_a_repair_replaces_that_of_the_release() {
+    let mut index = index();
+    index.add(0, &TombstoneKind::Released.member(KEY, &lease(1)), 90_000);
+    assert_eq!(describe(read(&index, "2a9 2a9 ?").index_updates(false)), "d90 r0");
+}
+
+#[test]
+fn pruning_starts_above_half_of_the_limit_on_one_node() {
+    let two_members_per_node = index();
+    assert!(!two_members_per_node.needs_pruning(4));
+    assert!(two_members_per_node.needs_pruning(3));
+}
+
+#[test]
+fn pruning_replaces_a_hold_that_a_quorum_lacks_with_the_marker() {
+    let mut index = index();
+    index.add(0, &TombstoneKind::Released.member(KEY, &lease(1)), 95_000);
+    for (nodes, expected, case) in [
+        ("2a9 2a9 ?", "o95 r0 h0", "a node is down"),
+        ("2a9 2a9 g", "o95 r0 h0", "a guard may hide a copy"),
+        ("2a9 2a9 2a9", "r0 h0", "no node can store a copy"),
+        ("2a9 2a9 1a9", "d90 r0", "a copy still needs its entry"),
+        ("2a9 g ?", "", "no quorum lacks the hold"),
+    ] {
+        assert_eq!(describe(read(&index, nodes).index_updates(true)), expected, "{case}");
+    }
+    assert_eq!(describe(read(&index, "2a9 2a9 ?").prune()), "o95 r0 h0");
+    assert_eq!(describe(read(&index, "2a9 2a9 1a9").prune()), "");
+}
+
+#[test]
+fn pruning_removes_tombstones_without_an_entry() {
+    let mut index = index();
+    index.add(0, &TombstoneKind::Deleted.member(KEY, &lease(1)), 90_000);
+    index.add(0, &TombstoneKind::Released.member(KEY, &lease(3)), 70_000);
+    assert_eq!(describe(index.prune_unlisted()), "o70 r0");
+}
+
+#[test]
+fn after_pruning_only_a_quorum_keeps_a_lease_active() {
+    let mut index = index();
+    index.add(1, "overflow", 90_000);
+    let best_copy = |nodes| read(&index, nodes).best_copy().unwrap();
+
+    assert!(!best_copy("1a90 1a90 ?").is_released());
+    assert!(best_copy("1a90 - ?").is_released());
+    assert!(best_copy("1a90 - ?").may_be_pruned());
+    assert!(!best_copy("1k90 - ?").may_be_pruned());
+    assert!(read(&index, "1a90 - -").surviving_copy().unwrap().is_released());
+}
+
 #[test]
 fn an_ended_hold_has_a_tombstone_until_no_node_can_store_it() {
     let mut index = index();
-    let updates = |index: &HoldIndex, nodes| {
-        let updates = read(index, nodes).index_updates();
-        Vec::from_iter(updates.iter().map(|(member, ms)| format!("{}{}", &member[..1], ms / 1_000)))
-            .join(" ")
-    };
+    let updates = |index: &HoldIndex, nodes| describe(read(index, nodes).index_updates(false));
     assert_eq!(updates(&index, "- - -"), "h0 h0");
     assert_eq!(updates(&index, "1a9 1a9 3a9"), "h0");
     assert_eq!(updates(&index, "- - ?"), "d90 d90");

@@ -1,0 +1,154 @@
+//! Scripted scenarios in which a small hold index is pruned while a minority is unreachable.
+
+use redlockd_cluster::coordinator::lease::ReleaseOutcome;
+use redlockd_cluster::coordinator::lock_id::LockId;
+use redlockd_cluster::node::Operation;
+use redlockd_cluster::node::lua_scripts::RespValue;
+use tokio::task::JoinHandle;
+
+use crate::holds::{HOLD, TTL_MS};
+use crate::partial::{is_lease_traffic, ttl};
+use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
+use crate::world::net::OpFilter;
+use crate::world::proxy::LockRequest;
+use crate::world::{EU, WorldConfig};
+
+/// The capacity of the hold index. An entry and its tombstone exceed half of it.
+const INDEX_LIMIT: usize = 2;
+
+/// A time after which a repair has run, and every ordinary tombstone has expired.
+const SETTLE_MS: u64 = 10 * TTL_MS;
+
+pub fn scenarios() -> Vec<ScriptedScenario> {
+    let scenario = |name, nodes, moves, script| ScriptedScenario {
+        name,
+        size: WorldConfig { nodes, moves, max_ttl: ttl(TTL_MS), ..SIZE },
+        script,
+    };
+
+    vec![
+        scenario("pruned hold and a resync", 3, false, |stage| boxed(resync(stage))),
+        scenario("pruned hold and a resync of five", 5, false, |stage| boxed(resync(stage))),
+        scenario("pruned hold and a repair", 3, false, |stage| boxed(repair(stage))),
+        scenario("pruned hold and a repair of five", 5, false, |stage| boxed(repair(stage))),
+        scenario("pruned hold and a migration", 3, true, |stage| boxed(migration(stage))),
+        scenario("pruning beside a finished job", 3, false, |stage| boxed(finished_job(stage))),
+        scenario("pruning beside a running job", 3, true, |stage| boxed(running_job(stage))),
+    ]
+}
+
+fn is_hold_traffic(op: &Operation) -> bool {
+    is_lease_traffic(op) || &**op.key() == "redlockd:holds"
+}
+
+fn set_filter(stage: &ScenarioDriver, sites: &[usize], filter: Option<OpFilter>) {
+    (0..2).for_each(|proxy| stage.drop_requests(proxy, sites, filter));
+}
+
+/// Returns the last nodes, as many as the cluster can do without.
+fn minority(stage: &ScenarioDriver) -> Vec<usize> {
+    let nodes = stage.world.size.nodes;
+    Vec::from_iter(nodes / 2 + 1..nodes)
+}
+
+fn start_pruning(stage: &ScenarioDriver) -> JoinHandle<()> {
+    let router = stage.world.proxy(0).coordinator.clone();
+    tokio::spawn(async move { router.run_hold_repairs(INDEX_LIMIT).await })
+}
+
+/// Prunes until node 0 has only `held` members, apart from the overflow marker.
+async fn prune(stage: &ScenarioDriver, held: i64) {
+    let pruning = start_pruning(stage);
+    stage.wait(SETTLE_MS).await;
+    pruning.abort();
+
+    let count = "local marker = redis.call('ZSCORE', 'redlockd:holds', 'overflow') \
+        return redis.call('ZCARD', 'redlockd:holds') - (marker and 1 or 0)";
+    let now = stage.world.shared.now();
+    let members = {
+        let site = &mut stage.world.shared.state().sites[0];
+        site.server.eval(site.wall_clock(now), count, &[]).unwrap()
+    };
+    stage.require("no ended hold in the index", members == RespValue::Integer(held));
+}
+
+/// Releases and prunes a hold that the minority keeps. Returns its lock ID.
+async fn leave_pruned_copies(stage: &ScenarioDriver) -> Option<LockId> {
+    stage.wait_for_voters(0, stage.world.size.nodes).await;
+    let id = stage.long_hold(0, &[], HOLD).await?;
+
+    set_filter(stage, &minority(stage), Some(is_hold_traffic));
+    stage.release(0, &id).await;
+    prune(stage, 0).await;
+    set_filter(stage, &minority(stage), None);
+
+    stage.require("a leftover copy", stage.copies(0).last().is_some_and(Option::is_some));
+    Some(id)
+}
+
+/// Acquires, releases and prunes a hold on another name, while `held` index members stay.
+async fn prune_another_hold(stage: &ScenarioDriver, held: i64) {
+    let request = LockRequest { hold_for: Some(HOLD), ..stage.request("bob", "other", TTL_MS) };
+    let Some(id) = stage.hold(0, &request).await else { return };
+    stage.release(0, &id).await;
+    prune(stage, held).await;
+}
+
+/// Resyncs a node from sources of which half store a pruned hold.
+async fn resync(stage: ScenarioDriver) {
+    let Some(id) = leave_pruned_copies(&stage).await else { return };
+    stage.restart_and_rejoin(0).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Repairs a pruned hold while a second outage hides the quorum that lacks it.
+async fn repair(stage: ScenarioDriver) {
+    let Some(id) = leave_pruned_copies(&stage).await else { return };
+    set_filter(&stage, &[0], Some(is_hold_traffic));
+    start_pruning(&stage);
+    stage.wait(SETTLE_MS).await;
+    stage.require_not_renewed(1, &id).await;
+
+    set_filter(&stage, &[0], None);
+    stage.wait(SETTLE_MS).await;
+    stage.require_equal_copies(0, false);
+}
+
+/// Migrates a pruned hold while a second outage hides the quorum that lacks it.
+async fn migration(stage: ScenarioDriver) {
+    let Some(id) = leave_pruned_copies(&stage).await else { return };
+    set_filter(&stage, &[0], Some(is_hold_traffic));
+    stage.migrate(EU).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Restarts every node after pruning. Only a bare quorum stores the period of a finished job.
+async fn finished_job(stage: ScenarioDriver) {
+    let Some(id) = stage.long_hold(0, &[2], HOLD).await else { return };
+    set_filter(&stage, &[2], Some(is_hold_traffic));
+    let outcome = stage.world.proxy(0).release(&id, HOLD).await;
+    stage.require("the release", outcome == Ok(ReleaseOutcome::Released));
+    // The job has an entry and the tombstone of its lease.
+    prune_another_hold(&stage, 2).await;
+    set_filter(&stage, &[2], None);
+
+    stage.restart_and_rejoin(0).await;
+    start_pruning(&stage);
+    stage.wait(SETTLE_MS).await;
+    stage.restart_and_rejoin(1).await;
+    stage.restart_and_rejoin(2).await;
+    stage.require_hold(1).await;
+}
+
+/// Migrates a hold that is in force, although it looks like a pruned one.
+async fn running_job(stage: ScenarioDriver) {
+    stage.wait_for_voters(0, 3).await;
+    stage.long_hold(0, &[2], HOLD).await;
+    set_filter(&stage, &[2], Some(is_hold_traffic));
+    prune_another_hold(&stage, 1).await;
+
+    set_filter(&stage, &[2], None);
+    set_filter(&stage, &[0], Some(is_hold_traffic));
+    stage.migrate(EU).await;
+    stage.require_hold(1).await;
+}
