@@ -5,7 +5,7 @@
 --        a: unused
 -- ARGV   n: the text, the TTL in ms, the key of the index that lists such notes
 --        d: the text, the TTL in ms (0: delete it), and for a renewal the lease's metadata key before
---        it (else empty)
+--        it (else empty). The text of a deletion can list further metadata keys to delete.
 --        a: the keys to read, each preceded by its length and a colon
 -- Reply  n, d: 1
 --        a: {text, ms, text, ms, ..} with an empty text for a missing note
@@ -33,7 +33,14 @@ end
 
 arity.d = 3
 operations.d = function(key, line, ms, before)
-  if ms == '0' then return call('DEL', key) and 1 end
+  if ms == '0' then
+    local notes = {key}
+    for note in string.gmatch(line, 'redlockd:about:%x+') do
+      notes[#notes + 1] = note
+      notes[#notes + 1] = note .. ':renewed'
+    end
+    return call('DEL', unpack(notes)) and 1
+  end
   if not string.find(line, '\n', 1, true) then
     local known = read(key) or before ~= '' and read(before) or ''
     line = line .. (string.match(known, '\n.*') or '')

@@ -125,6 +125,9 @@ impl Coordinator {
         ttl: Duration,
         before: Option<&LockValue>,
     ) {
+        let age = self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default();
+        self.metadata_cleanup.on_written(&id.value, age);
+
         let since = id.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let metadata = LeaseMetadata {
             since_ms: u64::try_from(since.as_millis()).unwrap_or_default(),

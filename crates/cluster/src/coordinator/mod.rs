@@ -42,6 +42,7 @@ mod lease_metadata;
 pub mod listing;
 pub mod lock_id;
 pub(crate) mod long_hold;
+pub(crate) mod metadata_cleanup;
 pub(crate) mod migration_commit_vote;
 pub mod node_observer;
 pub mod node_recovery;
@@ -115,6 +116,7 @@ pub struct Coordinator {
     /// The state that lets another coordinator take over when the node addresses change.
     replacement: Replacement,
     lease_cache: Arc<LeaseCache>,
+    metadata_cleanup: metadata_cleanup::MetadataCleanup,
     hold_hints: long_hold::LongHoldHintCache,
     /// The number of long holds (lock keys that outlive their lease) that this coordinator has
     /// granted or deleted.
@@ -255,6 +257,7 @@ impl Coordinator {
             replacement: Replacement::new(&draining),
             draining,
             lease_cache,
+            metadata_cleanup: metadata_cleanup::MetadataCleanup::default(),
             hold_hints: long_hold::LongHoldHintCache::default(),
             hold_changes: AtomicU32::new(0),
             next_try_number: AtomicU64::new(u64::try_from(first_try).unwrap_or_default()),

@@ -18,6 +18,7 @@ use crate::coordinator::lease::{
     KeyNodeGroups, LeaseAdoption, LeaseRequest, LeaseStatus, ReleaseOutcome, RunningLeaseRequest,
 };
 use crate::coordinator::lock_id::LockId;
+use crate::coordinator::metadata_cleanup::CLEANUP_INTERVAL;
 use crate::coordinator::revoke::{self, LeaseStore, RevokeMode, RevokeOutcome};
 use crate::coordinator::{Coordinator, NoQuorum};
 
@@ -111,6 +112,16 @@ impl NodeGroupRouter {
         let (run, verdict) =
             self.run(id, LeaseRequest::Release(ReleasedBy::Session, Duration::ZERO)).await?;
         run.release_outcome(verdict)
+    }
+
+    /// Deletes the metadata of released leases periodically. Never returns.
+    pub(super) async fn run_metadata_cleanup(&self) {
+        loop {
+            self.env().sleep_until(self.now() + CLEANUP_INTERVAL).await;
+            for versions in self.all.iter() {
+                versions.current().coordinators().for_each(|shard| shard.clean_up_metadata());
+            }
+        }
     }
 
     /// Revokes the lease on the lock `name`. If `only` is given, revokes nothing but the lease with

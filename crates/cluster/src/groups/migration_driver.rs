@@ -67,14 +67,16 @@ impl NodeGroup {
 }
 
 impl NodeGroupRouter {
-    /// Advances prefix migrations and repairs long holds in the background. Never returns.
+    /// Advances prefix migrations, repairs long holds and deletes the metadata of released leases
+    /// in the background. Never returns.
     ///
     /// A long hold is a lock key that outlives its lease. The repair copies it to the nodes that
     /// lack it.
     pub fn run_migrations(self: Arc<Self>) -> BoxFuture<'static, ()> {
         // Boxing makes this crate compile the loops, which shortens the build of the last crate.
         Box::pin(async move {
-            join(self.drive_migrations(), self.run_hold_repairs(MAX_INDEX_SIZE)).await;
+            let cleanup = join(self.run_hold_repairs(MAX_INDEX_SIZE), self.run_metadata_cleanup());
+            join(self.drive_migrations(), cleanup).await;
         })
     }
 

@@ -7,6 +7,7 @@ mod embedded;
 mod eviction;
 mod failover;
 mod full_cache;
+mod hold_cleanup;
 mod hold_costs;
 mod identity;
 mod key_prefixes;

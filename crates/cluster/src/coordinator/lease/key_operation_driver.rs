@@ -73,7 +73,9 @@ impl<'a> KeyNodeGroups<'a> {
 pub(super) struct KeyOperationDriver {
     pub(super) id: LockId,
     pub(super) serving: Arc<Coordinator>,
-    destination: Option<Arc<Coordinator>>,
+    pub(super) destination: Option<Arc<Coordinator>>,
+    /// Whether the operation has removed the lease from this proxy's cache.
+    pub(super) was_cached: bool,
     is_migrating: bool,
     /// The lock's Redis key in the group that serves it.
     key: Key,
@@ -188,6 +190,7 @@ impl KeyOperationDriver {
             id,
             serving: serving.clone(),
             destination: destination.cloned(),
+            was_cached: handovers.is_some(),
             is_migrating,
             quorum,
             trace: Trace::current(),

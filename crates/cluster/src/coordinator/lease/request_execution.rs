@@ -195,8 +195,12 @@ impl RunningLeaseRequest {
         }
 
         let KeyOperationDriver { serving, id, .. } = &*self.first;
-        if let Ok(held) = serving.env.wall_clock().duration_since(id.granted_at) {
+        let held = serving.env.wall_clock().duration_since(id.granted_at).ok();
+        if let Some(held) = held {
             serving.metrics.released(held);
+        }
+        for key in self.keys() {
+            schedule_metadata_deletion(key, held.unwrap_or_default());
         }
         Ok(ReleaseOutcome::Released)
     }
@@ -365,6 +369,17 @@ impl RunningLeaseRequest {
             }
             Loss::Missing => LossReason::NotHeldByQuorum,
         });
+    }
+}
+
+fn schedule_metadata_deletion(key: &KeyOperationDriver, age: Duration) {
+    // A minimum hold still shows its holder and reason.
+    if key.inspect(|machine| matches!(machine.operation(), LeaseOperation::MinimumHold(_))) {
+        return;
+    }
+
+    for group in std::iter::once(&key.serving).chain(&key.destination) {
+        group.metadata_cleanup.on_released(&key.id.value, age, key.was_cached);
     }
 }
 
