@@ -440,6 +440,20 @@ groups:
             the TTL, node restarts and deleted keys. For no_quorum, check the nodes. For too_late,
             see RedlockNodeSlow or raise the TTL.
 
+      # A holder ends its work by its own clock, so no proxy counts a lease that an outage has ended.
+      - alert: RedlockRenewalsWithoutQuorum
+        expr: increase(redlock_renewals_total{outcome="no_quorum"}[10m]) > 0
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: Renewals at {{ $labels.instance }} found no quorum, so jobs may have ended
+          description: >-
+            About {{ $value | printf "%.0f" }} renewal(s) got no quorum in time in the last 10
+            minutes. Unless a retry succeeded, the holder has lost its lease. First step: check for
+            failed jobs, and find the outage in the proxy's log. A longer TTL outlasts a longer
+            outage.
+
       - alert: RedlockDeadlock
         expr: redlock_deadlocks > 0
         for: 1m

@@ -1159,6 +1159,31 @@ tests:
                 always in the same order.
       - { eval_time: 4m, alertname: RedlockDeadlock, exp_alerts: [] }
 
+  - name: "RedlockRenewalsWithoutQuorum: fires for an outage between two scrapes"
+    interval: 1m
+    input_series:
+      - series: 'redlock_renewals_total{job="redlockd",instance="p1:9464",outcome="no_quorum"}'
+        values: '0x5 1x15'
+      - series: 'redlock_renewals_total{job="redlockd",instance="p1:9464",outcome="renewed"}'
+        values: '0+20x20'
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RedlockRenewalsWithoutQuorum, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: RedlockRenewalsWithoutQuorum
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              instance: p1:9464
+              outcome: no_quorum
+              severity: warning
+            exp_annotations:
+              summary: Renewals at p1:9464 found no quorum, so jobs may have ended
+              description: >-
+                About 1 renewal(s) got no quorum in time in the last 10 minutes. Unless a retry
+                succeeded, the holder has lost its lease. First step: check for failed jobs, and
+                find the outage in the proxy's log. A longer TTL outlasts a longer outage.
+      - { eval_time: 17m, alertname: RedlockRenewalsWithoutQuorum, exp_alerts: [] }
+
   - name: "RedlockLeasesLost: fires for 10 minutes after one lost lease"
     interval: 1m
     input_series:

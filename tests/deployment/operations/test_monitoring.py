@@ -2,9 +2,23 @@
 
 import json
 import re
+import signal
 from itertools import accumulate
 
-from harness import BINARY, PATIENT, REPO, Proxy, SandboxTest, one_server, redis_cluster, run, three_servers
+from harness import (
+    BINARY,
+    PATIENT,
+    REPO,
+    RESUME,
+    Proxy,
+    Redis,
+    SandboxTest,
+    one_server,
+    redis_cluster,
+    run,
+    start_proxy,
+    three_servers,
+)
 
 from .manifests import RULES, Document
 
@@ -87,6 +101,23 @@ class HealthyUse(Replay):
                 step = value - before.get(name, 0) if COUNTER.search(name) else 0
                 inputs.append(series(name, f"{value:f}+{step:f}x20"))
         self.assert_no_results(["count_over_time(ALERTS[20m])", *tile_problems()], inputs, "1m")
+
+
+class ShortOutage(Replay):
+    def test_a_renewal_during_a_hang_raises_an_alert_and_colours_the_tile(self) -> None:
+        redis = Redis(self.sandbox)
+        proxy = start_proxy(self.sandbox, "serve", "--nodes-urls", redis.url, *RESUME)
+        lock_id = proxy.call("Acquire", name="job", ttl="200s", wait="60s")["granted"]["lockId"]
+        before = proxy.scrape()
+
+        redis.process.send_signal(signal.SIGSTOP)
+        self.assertRaises(OSError, proxy.call, "Renew", lockId=lock_id, ttl="200s")
+
+        counters = {name: value for name, value in proxy.scrape().items() if COUNTER.search(name)}
+        inputs = [series(name, f"{before.get(name, 0):f}x15 {value:f}x5") for name, value in counters.items()]
+        (tile,) = (query_of(tile) for tile in tiles() if tile["title"].startswith("Leases lost"))
+        alert = 'ALERTS{alertname="RedlockRenewalsWithoutQuorum",alertstate="firing"}'
+        self.assert_no_results([f"absent({alert})", f"absent(({tile}) >= 1)"], inputs, "1m")
 
 
 class NoProxy(Replay):
