@@ -269,6 +269,10 @@ impl From<NoQuorum> for ApiError {
             NoQuorumCause::NoGroup => {
                 "no node group can serve this request right now; retry later".to_owned()
             }
+            NoQuorumCause::HoldLimit(limit) => format!(
+                "the limit of {limit} long holds per node is reached; retry when some have ended, \
+                 or use an ordinary lease"
+            ),
             _ => format!(
                 "no quorum: at least {needed} of {} nodes must respond and vote; retry later",
                 nodes.len()

@@ -19,8 +19,18 @@ impl NoQuorum {
         match self.needed {
             _ if self.is_split_vote() => NoQuorumCause::SplitVote,
             0 => NoQuorumCause::NoGroup,
-            _ => NoQuorumCause::TooFewReplies,
+            _ => self.hold_limit().map_or(NoQuorumCause::TooFewReplies, NoQuorumCause::HoldLimit),
         }
+    }
+
+    /// Returns the limit in the error that `lua/holds.lua` raises for a full index.
+    fn hold_limit(&self) -> Option<u64> {
+        self.nodes.iter().find_map(|node| {
+            let error = node.said.strip_prefix("error from the server: ")?;
+            let (_, rest) = error.split_once("the maximum of ")?;
+            let (limit, _) = rest.split_once(" long holds")?;
+            limit.parse().ok()
+        })
     }
 
     /// Returns whether the cause is [`NoQuorumCause::SplitVote`].

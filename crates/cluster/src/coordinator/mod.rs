@@ -190,6 +190,8 @@ pub enum NoQuorumCause {
     SplitVote,
     /// No node group can serve the request.
     NoGroup,
+    /// A node has refused a long hold, because its index has reached this number of entries.
+    HoldLimit(u64),
 }
 
 impl Coordinator {
