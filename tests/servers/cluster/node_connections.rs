@@ -3,6 +3,7 @@
 use crate::support::certificates::Certificates;
 use crate::support::*;
 use redlockd::proto::{self, AcquireRequest, LockMode, NodeState, ReleaseOutcome, WatchEventKind};
+use tonic_types::StatusExt as _;
 
 /// The ACL rules that `docs/operations.md` requires for lock nodes, with no other permissions.
 const LOCK_ACL: [&str; 31] = [
@@ -145,7 +146,7 @@ async fn a_missing_permission_returns_unavailable_and_names_the_node() {
 
     assert_eq!(status.code(), tonic::Code::Unavailable);
     for node in &cluster.nodes[..2] {
-        let line = status.message().lines().find(|line| line.contains(&node.address())).unwrap();
+        let line = &status.get_details_error_info().unwrap().metadata[&node.address()];
         // Redis 7.0 does not name a command that it denies to a script.
         assert!(
             line.contains("can't run this command") || line.contains("'set' command"),
@@ -247,10 +248,12 @@ async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
 
     assert_eq!(status.code(), tonic::Code::Unavailable);
     for node in &cluster.nodes {
-        let line = status.message().lines().find(|line| line.contains(&node.address())).unwrap();
+        let line = &status.get_details_error_info().unwrap().metadata[&node.address()];
         assert_contains(line, &["auth", "whitespace"]);
         assert!(!line.contains("hush"), "{line}");
     }
+    assert_contains(status.message(), &["auth", "whitespace"]);
+    assert!(!status.message().contains("hush"), "{status:?}");
 }
 
 /// Follows "Rotating a password" in `docs/operations.md`.

@@ -9,6 +9,7 @@ use redlockd_engine::waiting::deadlock::{DeadlockCycle, DeadlockParticipant};
 use redlockd_engine::waiting::wait_queue::QueueFull;
 
 use super::convert::display_name;
+use super::node_diagnostics;
 use super::unavailable_cause::UnavailableCause;
 use crate::access::authorization::AuditWriteError;
 use crate::access::{AccessDenied, AuthenticationError};
@@ -196,11 +197,14 @@ impl ApiError {
 
     /// Returns the message, followed by one line per node diagnostic.
     pub fn text(&self) -> String {
+        self.text_within(usize::MAX)
+    }
+
+    /// Returns [`Self::text`], with each diagnostic shortened to `longest` characters.
+    pub(super) fn text_within(&self, longest: usize) -> String {
         let mut text = self.message.clone();
         if let ApiErrorDetail::Nodes(_, diagnostics) = &self.detail {
-            for diagnostic in diagnostics {
-                text.push_str(&format!("\n  {}: {}", diagnostic.node, diagnostic.message()));
-            }
+            node_diagnostics::append_lines(&mut text, diagnostics, longest);
         }
         text
     }

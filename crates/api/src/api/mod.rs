@@ -29,6 +29,7 @@ mod list;
 mod list_waits;
 mod lock_overview;
 mod multi_key;
+mod node_diagnostics;
 mod node_groups;
 pub mod operators;
 mod overview_cache;

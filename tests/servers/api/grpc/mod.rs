@@ -7,6 +7,7 @@ mod framing;
 mod leases;
 mod lifecycle;
 mod listing;
+mod no_quorum;
 mod nodes;
 // These tests need thread priorities and 127.0.0.2.
 #[cfg(target_os = "linux")]

@@ -116,7 +116,7 @@ async fn two_killed_nodes_of_five_are_tolerated() {
 }
 
 /// Returns the per-node messages of a `NO_QUORUM` error, and asserts that the status message
-/// repeats them, one per line.
+/// has them too, and a line per node.
 fn node_messages(status: &Status) -> HashMap<String, String> {
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");
     let info = status.get_details_error_info().expect("an ErrorInfo");
@@ -125,11 +125,7 @@ fn node_messages(status: &Status) -> HashMap<String, String> {
     assert!(status.get_details_retry_info().is_some());
 
     for (node, message) in &info.metadata {
-        assert!(
-            status.message().lines().any(|line| line.trim() == format!("{node}: {message}")),
-            "{}",
-            status.message()
-        );
+        assert_contains(status.message(), &[&format!("\n  {node}: "), message]);
     }
     info.metadata
 }
