@@ -84,15 +84,47 @@ async fn a_responsive_quorum_waits_only_one_timeout_for_a_hung_node() {
 
 /// Calls to the counter server time out after ten seconds.
 #[tokio::test(start_paused = true)]
-async fn a_late_token_is_awaited_for_half_of_the_ttl() {
+async fn a_required_token_is_awaited_for_half_of_the_ttl() {
     for (delay_ms, has_token, expected_ms) in [(12_000, true, 12_000), (HUNG_MS, false, 15_000)] {
         let world = world(3).await;
         world.fence.set_delay(delay_ms);
 
         let start = Instant::now();
-        let best_effort = AcquireRequest { token_required: false, ..spec(30_000) };
-        let grant = world.acquire(best_effort).await.ok().unwrap();
-        assert_eq!(grant.lock_id().token.is_some(), has_token);
+        assert_eq!(world.acquire(spec(30_000)).await.is_ok(), has_token);
         assert_eq!(ms_since(start), expected_ms);
+    }
+}
+
+fn best_effort(name: &str) -> AcquireRequest {
+    AcquireRequest { token_required: false, ..named(name, spec(60_000)) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_best_effort_acquire_of_a_batch_ends_at_the_timeout_of_the_counter_server() {
+    let world = world(3).await;
+    world.fence.set_delay(12_000);
+
+    let start = Instant::now();
+    let timed = async |request| {
+        let grant = world.acquire(request).await.ok().unwrap();
+        (grant.token.is_ok(), ms_since(start))
+    };
+    let (optional, required) = tokio::join!(timed(best_effort("b")), timed(spec(60_000)));
+    assert_eq!(optional, (false, 10_000));
+    assert_eq!(required, (true, 12_000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_best_effort_acquire_does_not_wait_behind_an_overdue_call() {
+    let world = world(3).await;
+    world.fence.set_delay(HUNG_MS);
+    let start = Instant::now();
+    let _earlier = world.start(spec(60_000)).await;
+    sleep(Duration::from_secs(7)).await;
+
+    for name in ["before-the-timeout", "after-the-timeout"] {
+        let grant = world.acquire(best_effort(name)).await.ok().unwrap();
+        assert!(grant.token.is_err());
+        assert_eq!(ms_since(start), 10_000, "{name}");
     }
 }

@@ -55,7 +55,8 @@ impl Coordinator {
         ttl: Ttl,
         received: Instant,
     ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
-        Ok(self.copy_migrating_lease(id, before, ttl, received).await?)
+        let token_required = false;
+        Ok(self.copy_migrating_lease(id, before, ttl, received, token_required).await?)
     }
 }
 

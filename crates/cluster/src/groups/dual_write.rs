@@ -94,7 +94,7 @@ pub(super) async fn acquire(
     // The source issues all tokens until the commit, so that an abort needs nothing from the
     // destination. The `DualWrite` phase cannot be aborted, and the destination issues its tokens.
     let token = if phase == MigrationPhase::DualWrite {
-        to.copy_migrating_lease(&id, &id, spec.ttl, spec.received)
+        to.copy_migrating_lease(&id, &id, spec.ttl, spec.received, spec.token_required)
             .await
             .map_err(map_destination_failure)?
     } else {

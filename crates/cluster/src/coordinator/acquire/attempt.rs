@@ -219,8 +219,26 @@ async fn await_votes(
                     votes_timer = coordinator.env.sleep_until(collector.started + half_ttl);
                 }
             }
+            () = token_timeout(coordinator, collector), if !spec.token_required => {
+                return VoteWaitResult::Decided(VoteResult::Quorum(Err(NodeErrorKind::Silent)));
+            }
             () = &mut deadline => return VoteWaitResult::Deadline,
         }
+    }
+}
+
+/// Completes when a call to the counter server times out while the attempt waits for its token.
+async fn token_timeout(coordinator: &Coordinator, collector: &VoteCollector) {
+    let FencingCounter::Designated(counter) = &coordinator.counter else {
+        return std::future::pending().await;
+    };
+
+    loop {
+        let timeout = counter.link().next_timeout();
+        if counter.link().is_overdue() && collector.lock().round.has_quorum() {
+            return;
+        }
+        timeout.await;
     }
 }
 

@@ -41,13 +41,13 @@ impl Coordinator {
         before: &LockId,
         ttl: Ttl,
         received: Instant,
+        token_required: bool,
     ) -> Result<Result<Token, NodeErrorKind>, AcquireError> {
         let parts = id.parts().unwrap_or_else(|| vec![id.clone()]);
         let previous_parts = before.parts().unwrap_or_else(|| vec![before.clone()]);
-        let writes = parts
-            .iter()
-            .zip(&previous_parts)
-            .map(|(part, before)| self.store_migrating_key(part, before, ttl, received));
+        let writes = parts.iter().zip(&previous_parts).map(|(part, before)| {
+            self.store_migrating_key(part, before, ttl, received, token_required)
+        });
         let tokens = join_all(writes).await.into_iter().collect::<Result<Vec<_>, _>>()?;
 
         let highest = match tokens.iter().cloned().collect::<Result<Vec<Token>, NodeErrorKind>>() {
@@ -75,10 +75,11 @@ impl Coordinator {
         before: &LockId,
         ttl: Ttl,
         received: Instant,
+        token_required: bool,
     ) -> Result<Result<Token, NodeErrorKind>, AcquireError> {
         let spec = AcquireRequest {
             mode: id.mode,
-            token_required: false,
+            token_required,
             migration_role: GroupMigrationRole::Second(id.value.clone()),
             ..AcquireRequest::new(id.name.clone(), ttl, Arc::default(), received)
         };

@@ -26,7 +26,9 @@ use super::request::{
 };
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
-use crate::coordinator::token::designated_counter::{IssuedToken, TokenReceiver};
+use crate::coordinator::token::designated_counter::{
+    CounterServerClient, IssuedToken, TokenReceiver,
+};
 use crate::coordinator::token::quorum_counter::bucket;
 use crate::coordinator::vote_trace::VoteTrace;
 use crate::coordinator::{Coordinator, FencingCounter, operation_log};
@@ -62,6 +64,7 @@ pub(crate) struct VoteCollector {
     caller_info: Arc<CallerInfo>,
     is_migrating: bool,
     passes_writers: bool,
+    token_required: bool,
     coordinator: Arc<Coordinator>,
     /// The attempt's trace state, if the request is traced.
     vote_trace: Option<Box<VoteTrace>>,
@@ -203,13 +206,23 @@ impl VoteCollector {
         let Some(this) = self.this.upgrade() else { return };
 
         match &self.coordinator.counter {
-            FencingCounter::Designated(counter) => counter.request(this),
+            FencingCounter::Designated(counter) => this.request_token(counter),
             FencingCounter::Quorum => {
                 let action = self.lock().counts.as_mut().map(QuorumTokenRound::on_quorum);
                 if let Some(action) = action {
                     this.advance_quorum_counter(action);
                 }
             }
+        }
+    }
+
+    /// Requests a token, unless the counter server is overdue and the caller can do without one.
+    fn request_token(self: Arc<Self>, counter: &Arc<CounterServerClient>) {
+        if !self.token_required && counter.link().is_overdue() {
+            self.coordinator.metrics.tokens_unavailable(1);
+            self.conclude(VoteResult::Quorum(Err(NodeErrorKind::Silent)));
+        } else {
+            counter.request(self);
         }
     }
 
@@ -226,7 +239,7 @@ impl VoteCollector {
             FencingTokenVerdict::Good => self.conclude(VoteResult::Quorum(Ok(issued.token))),
             FencingTokenVerdict::LeftBehind { later } => {
                 fence.on_stale_block(later);
-                fence.request(self.clone());
+                self.clone().request_token(fence);
             }
             FencingTokenVerdict::Tell(nodes) if nodes.is_empty() => {
                 let why = "a quorum granted the lock, but some of its nodes failed to store the \
@@ -593,6 +606,7 @@ pub(crate) fn prepare(
         caller_info: spec.caller.clone(),
         is_migrating: spec.is_migrating(),
         passes_writers: spec.passes_writers(),
+        token_required: spec.token_required,
         coordinator: coordinator.clone(),
         vote_trace: VoteTrace::from_trace(&spec.trace),
         this: this.clone(),

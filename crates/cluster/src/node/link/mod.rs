@@ -191,6 +191,7 @@ pub struct NodeLink {
     /// The number of consecutive calls that have timed out.
     consecutive_timeouts: AtomicU32,
     failed_calls: AtomicU32,
+    call_timed_out: Notify,
     change: Arc<MembershipUpdateHandler>,
     writes: Arc<WriteProbe>,
     announcer: SettingsInUseAnnouncer,
@@ -277,6 +278,7 @@ impl NodeLink {
             subscription: Subscription::default(),
             consecutive_timeouts: AtomicU32::new(0),
             failed_calls: AtomicU32::new(0),
+            call_timed_out: Notify::new(),
             change,
             writes: Arc::default(),
             announcer: SettingsInUseAnnouncer::default(),

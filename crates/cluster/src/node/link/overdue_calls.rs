@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
 use redlockd_engine::voting::reply::NodeErrorKind;
+use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
 use super::{CallTimeoutState, NodeLink, STALL_GRACE};
@@ -96,6 +97,17 @@ impl NodeLink {
             self.consecutive_timeouts.fetch_add(1, Ordering::Relaxed);
         }
         self.set_reach(Reachability::Silent);
+        self.call_timed_out.notify_waiters();
+    }
+
+    /// Returns whether a call has timed out and is still unanswered.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.queue.reach() == Reachability::Silent
+    }
+
+    /// Returns a future that completes at the first timeout of a call from now on.
+    pub(crate) fn next_timeout(&self) -> Notified<'_> {
+        self.call_timed_out.notified()
     }
 
     /// Fails the operations in `sent` and in the queue that wait no longer, and removes them.
