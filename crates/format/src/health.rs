@@ -259,6 +259,15 @@ fn step(node: &NodeStatus) -> String {
 }
 
 fn quarantine_step(node: &NodeStatus) -> String {
+    if from_proto(node.evicted_ago).is_some_and(|age| age < LOSS_WARNING_PERIOD) {
+        return format!(
+            "Stop the evictions on node {}, which restart its recovery: give Redis more memory, or \
+             set `maxmemory-policy noeviction`. To keep locking despite evictions, run `redlockd \
+             nodes on-data-loss resume`; an evicted lock can then have two holders.",
+            node.node
+        );
+    }
+
     match from_proto(node.quarantine_left) {
         Some(left) => format!(
             "Wait for node {} to recover. It will vote again automatically within {}.",

@@ -118,3 +118,21 @@ async fn a_node_without_counters_is_no_source_of_a_resync() {
     cluster.nodes[0].kill();
     assert!(next_token(&proxy).await > earlier);
 }
+
+#[tokio::test]
+async fn the_status_page_names_the_way_out_of_a_quarantine_after_evictions() {
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    cluster.nodes[0].cli(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
+    evict_a_cache_key(&cluster.nodes[0]);
+
+    let page = until("the advice", async || {
+        Some(proxy.http_get("/").await.1).filter(|page| page.contains("Stop the evictions"))
+    })
+    .await;
+    assert_contains(&page, &["more memory", "noeviction", "nodes on-data-loss resume"]);
+
+    assert_eq!(run(&proxy, &["nodes", "on-data-loss", "resume"]).code, 0);
+    proxy.ready().await;
+    evict_a_cache_key(&cluster.nodes[0]);
+    granted(&mut proxy.client().await, long_lease("job")).await;
+}
