@@ -173,7 +173,8 @@ groups:
             {{ $labels.instance }} has not counted the votes of {{ $labels.node }} for longer than a
             default quarantine. First step: run curl 'http://{{ $labels.instance }}/readyz?verbose'
             for the reason and the remaining time. If that time does not decrease, the node keeps
-            restarting or its clock keeps stepping. Check its log and its time synchronization.
+            restarting, evicting keys or stepping its clock. Check its log, memory and time
+            synchronization.
 
       # The label value `foreign` belongs to the state that the commands call `unfit`.
       - alert: RedlockNodeForeign
@@ -222,9 +223,10 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} may have lost locks
           description: >-
-            {{ $labels.node }} restarted, failed over or was emptied in the last 10 minutes. Locking
-            continued under the resume policy, so a held lock may have been granted again. First
-            step: check whether a job ran twice, and read the Redis log for the cause.
+            {{ $labels.node }} restarted, failed over, was emptied or had a clock step in the last
+            10 minutes. Locking continued under the resume policy, so a held lock may have been
+            granted again. First step: check whether a job ran twice, and read the proxy's log for
+            the cause.
 
       - alert: RedlockNodeEvicting
         expr: max by (job, node) (increase(redlock_node_evicted_keys_total[10m])) > 0

@@ -449,8 +449,8 @@ tests:
               description: >-
                 p1:9464 has not counted the votes of r1:6379 for longer than a default quarantine.
                 First step: run curl 'http://p1:9464/readyz?verbose' for the reason and the
-                remaining time. If that time does not decrease, the node keeps restarting or its
-                clock keeps stepping. Check its log and its time synchronization.
+                remaining time. If that time does not decrease, the node keeps restarting, evicting
+                keys or stepping its clock. Check its log, memory and time synchronization.
 
   - name: "RedlockNodeQuarantined: ignores 9 minutes and the reason foreign"
     interval: 1m
@@ -585,9 +585,10 @@ tests:
             exp_annotations:
               summary: Node r1:6379 may have lost locks
               description: >-
-                r1:6379 restarted, failed over or was emptied in the last 10 minutes. Locking
-                continued under the resume policy, so a held lock may have been granted again. First
-                step: check whether a job ran twice, and read the Redis log for the cause.
+                r1:6379 restarted, failed over, was emptied or had a clock step in the last 10
+                minutes. Locking continued under the resume policy, so a held lock may have been
+                granted again. First step: check whether a job ran twice, and read the proxy's log
+                for the cause.
       - { eval_time: 16m, alertname: RedlockNodeResumed, exp_alerts: [] }
 
   - name: "RedlockNodeResumed: fires for a resumption before the first scrape"
@@ -608,9 +609,10 @@ tests:
             exp_annotations:
               summary: Node r1:6379 may have lost locks
               description: >-
-                r1:6379 restarted, failed over or was emptied in the last 10 minutes. Locking
-                continued under the resume policy, so a held lock may have been granted again. First
-                step: check whether a job ran twice, and read the Redis log for the cause.
+                r1:6379 restarted, failed over, was emptied or had a clock step in the last 10
+                minutes. Locking continued under the resume policy, so a held lock may have been
+                granted again. First step: check whether a job ran twice, and read the proxy's log
+                for the cause.
       - { eval_time: 11m, alertname: RedlockNodeResumed, exp_alerts: [] }
 
   - name: "RedlockManyLongHolds: fires once per group above three quarters of the limit"

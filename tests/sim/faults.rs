@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use crate::oracle::Assumptions;
-use crate::oracle::history::RunTime;
+use crate::oracle::history::{ClockStep, RunTime};
 use crate::world::{SharedWorld, World};
 
 /// The data that a server still has after a restart.
@@ -404,6 +404,9 @@ impl Fault {
                 let state = &mut *shared.state();
                 if !back {
                     state.sites[site].unrecorded_step.get_or_insert(now);
+                    let resumes = state.sites[site].stores_resume(now);
+                    let step = ClockStep { at: now, by, nodes: world.size.nodes, resumes };
+                    state.history.clock_steps.push(step);
                 }
                 state.sites[site].clock.offset_us += if back { -us } else { us };
                 state.set_back += if back { by } else { Duration::ZERO };

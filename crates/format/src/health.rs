@@ -128,8 +128,8 @@ impl PossibleLoss {
         let resumption = from_proto(node.resumed_ago).map(|age| Self {
             event: "resumed without a resync",
             age,
-            advice: "Check whether a job ran twice. The Redis log shows whether the server \
-                     restarted or failed over.",
+            advice: "Check whether a job ran twice. The proxy's log shows whether the server \
+                     restarted, failed over or had a clock step.",
         });
         eviction.into_iter().chain(resumption)
     }

@@ -1,6 +1,7 @@
 //! Scripted scenarios in which an automatic repair must wait for evidence, and act once it has it.
 
 mod addresses;
+mod clock_step;
 mod eviction_baseline;
 mod full_server;
 mod rollouts;
@@ -28,6 +29,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         token_floor::scenarios(),
         full_server::scenarios(),
         eviction_baseline::scenarios(),
+        clock_step::scenarios(),
     ]
     .concat()
 }

@@ -11,6 +11,7 @@ use redlockd_cluster::node::resp::RespReply;
 use redlockd_cluster::node::{NodeTimestamp, Operation};
 use redlockd_engine::lease::identity::{LeaseForm, LeaseIdentity};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
+use redlockd_engine::nodes::node_identity::{DataLossPolicy, NodeIdentity};
 use tokio::sync::mpsc;
 
 use super::clock::{DriftingClock, MAX_RATE_PPM};
@@ -57,6 +58,14 @@ impl RedisHost {
                 (value.unwrap_or_default(), ends.map_or(RunTime::MAX, |ms| self.when(ms)))
             })
             .collect()
+    }
+
+    /// Returns whether the server's identity has the data loss policy `resume`.
+    pub fn stores_resume(&self, now: RunTime) -> bool {
+        let mut keys = self.server.keys(self.wall_clock(now)).into_iter();
+        let stored = keys.find(|(key, ..)| key == "redlockd:identity").and_then(|(_, it, _)| it);
+        let identity = NodeIdentity::parse(&text(&stored.unwrap_or_default()));
+        matches!(identity.policy, Some((_, DataLossPolicy::Resume)))
     }
 
     pub fn new(number: usize, size: &WorldConfig, rng: &mut StdRng) -> Self {

@@ -7,10 +7,16 @@
 use std::collections::BTreeMap;
 
 use super::Violation;
-use super::history::{HeldInterval, History, Lease};
+use super::history::{HeldInterval, History, Lease, RunTime};
+
+/// The time that the proxies have to detect a clock step and to extend the remaining locks.
+const EXTENSION_DELAY: RunTime = RunTime::from_secs(2);
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
-    find_overlaps(history, |earlier, later| follows_undetectable_step(history, earlier, later))
+    find_overlaps(history, |earlier, later| {
+        follows_undetectable_step(history, earlier, later)
+            || follows_resumed_step(history, earlier, later)
+    })
 }
 
 /// Counts all overlaps, including those that the specification allows.
@@ -24,6 +30,16 @@ fn follows_undetectable_step(history: &History, earlier: &Lease, later: &Lease) 
         granted.client == later.client
             && granted.granted_by == later.granted_by
             && earlier.not_before < grant.stepped_at
+    })
+}
+
+/// Returns whether a clock step of the only node under `resume` has expired the lease `earlier`.
+fn follows_resumed_step(history: &History, earlier: &Lease, later: &Lease) -> bool {
+    let mut resumed = history.clock_steps.iter().filter(|step| step.resumes && step.nodes == 1);
+    resumed.any(|step| {
+        let is_between = earlier.not_before < step.at && step.at < later.granted_by;
+        let expired_until = step.at + step.by + EXTENSION_DELAY;
+        is_between && earlier.held.is_some_and(|held| held.until < expired_until)
     })
 }
 

@@ -269,6 +269,17 @@ pub struct UninformedGrant {
     pub stepped_at: RunTime,
 }
 
+/// A forward step of a lock node's clock.
+#[derive(Clone, Copy, Debug)]
+pub struct ClockStep {
+    pub at: RunTime,
+    pub by: RunTime,
+    /// The number of lock nodes in the cluster.
+    pub nodes: usize,
+    /// Whether the node stored the policy `resume` at that time.
+    pub resumes: bool,
+}
+
 /// The complete record of one test run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
@@ -304,8 +315,10 @@ pub struct History {
     pub recoveries: Vec<RecoveryCheck>,
     /// The only events after which tokens may decrease.
     pub uninformed_restarts: Vec<UninformedRestart>,
-    /// The only grants that may overlap a lease from before a clock step.
+    /// The grants that may overlap any lease from before a clock step.
     pub uninformed_grants: Vec<UninformedGrant>,
+    /// The injected forward clock steps.
+    pub clock_steps: Vec<ClockStep>,
     /// All injected faults.
     pub faults: Vec<Fault>,
     /// The number of completed prefix migrations.

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use super::history::{
-    Call, ExtraKey, Fault, HeldInterval, History, KeyRemoval, Lease, LeaseDenial, LeftoverKey,
-    MinimumHold, ObservedEvent, ObservedEventKind, RecoveryCheck, SlotGrant, StaleLockIdUse,
-    SubtreeGrant, UninformedGrant, UninformedRestart, ValidityPromise, Wait, Write,
+    Call, ClockStep, ExtraKey, Fault, HeldInterval, History, KeyRemoval, Lease, LeaseDenial,
+    LeftoverKey, MinimumHold, ObservedEvent, ObservedEventKind, RecoveryCheck, SlotGrant,
+    StaleLockIdUse, SubtreeGrant, UninformedGrant, UninformedRestart, ValidityPromise, Wait, Write,
 };
 use super::{Assumptions, Violation, check_history, overlaps, stale_writes_accepted};
 
@@ -615,4 +615,28 @@ fn an_uninformed_grant_may_overlap_only_a_lease_from_before_the_clock_step() {
     assert_eq!(check_history(&after_step(5), Assumptions::Guarded).len(), 2);
     assert_eq!(check_history(&after_step(40), Assumptions::Guarded).len(), 1);
     assert_eq!(overlaps(&after_step(40)), 2);
+}
+
+#[test]
+fn a_clock_step_excuses_only_a_lease_that_it_expired_on_the_only_node_under_resume() {
+    let violated = |step, second_token| {
+        let leases = vec![lease("one", 5, 100, 9_000), lease("two", second_token, 3_000, 4_000)];
+        let history = History { leases, clock_steps: vec![step], ..History::default() };
+        Vec::from_iter(check_history(&history, Assumptions::Guarded).iter().map(|it| it.invariant))
+    };
+
+    let step = ClockStep { at: at(1_000), by: at(10_000), nodes: 1, resumes: true };
+    assert!(violated(step, 6).is_empty());
+    assert_eq!(violated(step, 5), ["tokens"]);
+    assert_eq!(violated(step, 4), ["tokens"]);
+
+    for other in [
+        ClockStep { resumes: false, ..step },
+        ClockStep { nodes: 3, ..step },
+        ClockStep { by: at(5_000), ..step },
+        ClockStep { at: at(50), ..step },
+        ClockStep { at: at(3_500), ..step },
+    ] {
+        assert_eq!(violated(other, 6), ["exclusion"], "{other:?}");
+    }
 }

@@ -36,8 +36,9 @@ use super::{BatchReplies, Operation, ServerInfo};
 pub struct SharedMembershipState {
     members: Mutex<MembershipView>,
     servers: Mutex<DistinctServers>,
-    /// The number of the incarnation in which [`Self::take_resumption`] last saw each node vote.
-    seen_incarnations: Mutex<BTreeMap<NodeIndex, u32>>,
+    /// The number of the incarnation in which [`Self::take_resumption`] last saw each node vote,
+    /// and the latest long clock step at that time.
+    seen_incarnations: Mutex<BTreeMap<NodeIndex, (u32, Option<u64>)>>,
     /// The phase of each node that the debug log last showed.
     logged_phases: Mutex<BTreeMap<NodeIndex, &'static str>>,
     epoch: Instant,
@@ -297,6 +298,11 @@ impl SharedMembershipState {
         self.members().may_lack_leases(recovering.node, &recovering.mark, self.since_epoch(now))
     }
 
+    /// Returns the wait after a clock step. See [`MembershipView::clock_step_wait_ms`].
+    pub(crate) fn clock_step_wait_ms(&self, step_ms: u64) -> u64 {
+        self.members().clock_step_wait_ms(step_ms)
+    }
+
     /// Returns the Unix time in microseconds above which a resumption must restart the tokens.
     pub(crate) fn resumption_time_us(&self, now: Instant) -> u64 {
         self.members().resumption_time_us(self.since_epoch(now))
@@ -321,8 +327,8 @@ impl SharedMembershipState {
         detector.observe(&self.members())
     }
 
-    /// Returns whether the policy is `resume`, and a node has begun to vote in a new incarnation
-    /// since the last call.
+    /// Returns whether the policy is `resume`, and a node has begun to vote in a new incarnation or
+    /// after a long clock step since the last call.
     ///
     /// This includes a resync, because a record does not show how its node has recovered.
     pub(crate) fn take_resumption(&self) -> bool {
@@ -331,8 +337,8 @@ impl SharedMembershipState {
         let mut has_changed = false;
         for node in members.quorum().members() {
             if let Some(vote) = members.vote(node) {
-                let incarnation = vote.names.get(node);
-                has_changed |= seen.insert(node, incarnation) != Some(incarnation);
+                let current = (vote.names.get(node), members.last_long_clock_step());
+                has_changed |= seen.insert(node, current) != Some(current);
             }
         }
         has_changed && members.data_loss_policy() == DataLossPolicy::Resume

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::known_policy::VersionedPolicy;
 use super::{Announcement, MembershipView};
 use crate::fencing::BLOCK_SIZE;
+use crate::nodes::membership_record::RecordedRecovery;
 use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;
 
@@ -20,6 +21,9 @@ const MAX_CLOCK_READING_AGE: Duration = Duration::from_secs(10);
 /// The longest wait for the clock to reach a token block. A greater lead has another cause than
 /// quick reservations, such as a clock that was set back.
 const MAX_BLOCK_DELAY: Duration = Duration::from_secs(3);
+
+/// The longest wait of the only node after a clock step under `resume`, in milliseconds.
+const MAX_CLOCK_STEP_WAIT_MS: u64 = 1_000;
 
 impl MembershipView {
     /// Returns the policy in effect.
@@ -181,6 +185,31 @@ impl MembershipView {
                 && !self.is_blocked(other)
         });
         !can_resync && !may_find_source && !self.awaits_routing_table(node)
+    }
+
+    /// Returns how long a node waits after its locks were extended for a clock step of `step_ms`.
+    ///
+    /// The wait protects the leases that the step has expired. On the only node it also stops all
+    /// locking, and `resume` accepts lost locks instead.
+    #[doc(hidden)]
+    pub fn clock_step_wait_ms(&self, step_ms: u64) -> u64 {
+        let resumes = self.resumes() && self.is_policy_stored();
+        if resumes && self.has_one_node() { step_ms.min(MAX_CLOCK_STEP_WAIT_MS) } else { step_ms }
+    }
+
+    /// Remembers the recovery `joining` if `resume` would shorten its wait after a clock step.
+    pub(super) fn learn_clock_step(&mut self, joining: &RecordedRecovery) {
+        let is_long = joining.ahead_ms.is_some_and(|ms| ms > MAX_CLOCK_STEP_WAIT_MS);
+        if is_long && self.has_one_node() {
+            self.last_long_clock_step = Some(joining.since_ms);
+        }
+    }
+
+    /// Returns the node's time in milliseconds at the latest clock step whose wait `resume` would
+    /// shorten. Such a step can lose locks, although the incarnation ID stays.
+    #[doc(hidden)]
+    pub fn last_long_clock_step(&self) -> Option<u64> {
+        self.last_long_clock_step
     }
 
     /// Returns whether the other groups may yet show that the routing table must be restored.

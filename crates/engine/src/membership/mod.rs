@@ -180,11 +180,11 @@ pub struct RecoveringNode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryAction {
     /// Extend all locks on the node by `ms` milliseconds, because its clock jumped forward. The
-    /// node votes again after `ms` milliseconds.
+    /// node votes again after `ms` milliseconds, or sooner if it is the only node under `resume`.
     Lengthen {
         /// The extension in milliseconds.
         ms: u64,
-        /// Whether `ms` milliseconds have passed since the recovery began.
+        /// Whether `ms` milliseconds have passed since the recovery began, or need not pass.
         over: bool,
     },
     /// Copy the locks to the recovering node from these healthy nodes.
@@ -240,6 +240,7 @@ pub struct MembershipView {
     /// The highest token block that any node has reported, even if that node has since lost it.
     latest_block: TokenBlock,
     highest_token: SeenToken,
+    last_long_clock_step: Option<u64>,
     /// The configured address and the `run_id` of the counter server that this proxy relies on.
     counter_in_use: Option<(Arc<str>, Arc<str>)>,
     /// The time of the first contact with any node.
@@ -273,6 +274,7 @@ impl MembershipView {
             others_have_no_table: false,
             latest_block: TokenBlock::default(),
             highest_token: SeenToken::default(),
+            last_long_clock_step: None,
             counter_in_use: None,
             began: None,
             needs_broadcast: false,
@@ -402,10 +404,11 @@ impl MembershipView {
         if reconfiguration::is_same(self.lists.names(), &record.nodes) {
             known.set_had_our_list(true);
         }
+        known.track_recovery(record);
         if let Some(joining) = &record.joining {
             self.clocks.on_recovery_record(node, joining.seen_ms);
+            self.learn_clock_step(joining);
         }
-        known.track_recovery(record);
         if !is_of_our_cluster {
             return;
         }

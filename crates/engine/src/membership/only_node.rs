@@ -12,6 +12,11 @@ use crate::nodes::node_identity::{DataLossPolicy, IdentityError, IdentityReading
 use crate::quorum::Quorum;
 
 impl MembershipView {
+    /// Returns whether one node is listed, and no previous list can still form a quorum.
+    pub(super) fn has_one_node(&self) -> bool {
+        self.list_quorum().listed() == 1 && self.previous_quorum().is_none()
+    }
+
     /// Takes the name that the server of the only, unnamed node stores.
     ///
     /// Fails under `wait`, because the server may be a copy of one that still grants locks.

@@ -268,7 +268,9 @@ impl MembershipView {
     ) -> Option<RecoveryAction> {
         let passed_ms = self.now_ms(node, now).saturating_sub(joining.since_ms);
         if let Some(ms) = joining.ahead_ms {
-            return Some(ExtendLocks { ms, over: passed_ms >= ms });
+            // A shortened wait runs only on the proxy's clock, because the node's may be set back.
+            let is_shortened = self.clock_step_wait_ms(ms) < ms;
+            return Some(ExtendLocks { ms, over: is_shortened || passed_ms >= ms });
         }
         if self.bootstrap.covers(node, joining) {
             return Some(AdmitAsNew);

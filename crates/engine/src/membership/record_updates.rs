@@ -214,8 +214,7 @@ impl MembershipView {
 
     pub(super) fn rejoin_delay(&self, node: NodeIndex) -> Duration {
         // The delay slows two servers that displace each other, which takes another node's record.
-        let is_only_node = self.list_quorum().listed() == 1 && self.previous_quorum().is_none();
-        if is_only_node && !mutant!("only-node-waits-to-rejoin") {
+        if self.has_one_node() && !mutant!("only-node-waits-to-rejoin") {
             return Duration::ZERO;
         }
 

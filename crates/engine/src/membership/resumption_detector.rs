@@ -17,6 +17,8 @@ pub struct ResumptionDetector {
     /// The incarnation in which each node last voted, or [`IncarnationId::NONE`] if that was before
     /// this proxy started. A node without known earlier use has no entry.
     used: BTreeMap<NodeIndex, IncarnationId>,
+    /// The value of [`MembershipView::last_long_clock_step`] when a quorum last voted.
+    clock_step: Option<u64>,
 }
 
 impl ResumptionDetector {
@@ -31,12 +33,16 @@ impl ResumptionDetector {
             return NodeSet::default();
         }
 
+        let has_stepped = self.clock_step != view.last_long_clock_step();
+        self.clock_step = view.last_long_clock_step();
+
         let mut recovered = NodeSet::default();
         let mut intact = NodeSet::default();
         for node in view.voters_in(quorum) {
             let Some(record) = view.record(node) else { continue };
             match self.used.insert(node, record.id) {
                 Some(previous) if previous != record.id => recovered = recovered.with(node),
+                _ if has_stepped => recovered = recovered.with(node),
                 _ => intact = intact.with(node),
             }
         }
@@ -52,7 +58,7 @@ impl ResumptionDetector {
         let Some(recovery) = &record.joining else { return };
 
         if recovery.ahead_ms.is_some() {
-            // The recovery from a clock step extends the locks, and loses none.
+            // The recovery from a clock step keeps the incarnation.
             self.used.insert(node, record.id);
             return;
         }

@@ -255,7 +255,10 @@ impl MembershipView {
             return VoteStatus::Quarantined { because, left: Some(INDEFINITE) };
         }
 
-        let wait_ms = joining.ahead_ms.unwrap_or_else(|| self.quarantine_ms());
+        let wait_ms = match joining.ahead_ms {
+            Some(step_ms) => self.clock_step_wait_ms(step_ms),
+            None => self.quarantine_ms(),
+        };
         let ends_ms = joining.since_ms.saturating_add(wait_ms);
         let left = Duration::from_millis(ends_ms.saturating_sub(self.now_ms(node, now)));
         VoteStatus::Quarantined { because, left: Some(left) }

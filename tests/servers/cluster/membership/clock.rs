@@ -98,3 +98,47 @@ async fn node_with_a_stepped_clock_cannot_vote() {
 async fn two_nodes_with_the_same_clock_step_cannot_vote() {
     assert_stepped_clocks_cannot_vote(2).await;
 }
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+async fn the_only_node_resumes_after_a_clock_step_with_its_incarnation_and_counters() {
+    let clock = FakeWallClock::new();
+    let nodes = vec![Redis::start_with_env(&[], &[], clock.environment())];
+    let cluster = Deployment::on(nodes).patient().flags(&RESUME).without_bootstrap();
+    let proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
+    let mut client = proxies[0].client().await;
+
+    let expired = granted(&mut client, long_lease("expired")).await;
+    granted(&mut client, long_hold("daily")).await;
+    let before = incarnation(&cluster.nodes[0]);
+
+    // Its first regular renewal is due only after the test's timeout.
+    let mut command = redlockd();
+    command.args([
+        "run",
+        "--server",
+        &proxies[1].url(),
+        "--ttl",
+        "5m",
+        "job",
+        "--",
+        "sleep",
+        "300",
+    ]);
+    let mut job = Process::spawn(command.stderr(std::process::Stdio::null()));
+    until("the job's lock", async || cluster.nodes[0].pttl("job")).await;
+    proxies[1].wait_for_metric("redlock_session_leases", 1).await;
+
+    clock.set_offset(3_600_000_000);
+    for proxy in &proxies {
+        until("the report of a resumption", async || proxy.node(0).await.resumed_ago).await;
+    }
+    assert_eq!(job.wait_for_exit().await.code(), Some(75));
+
+    let request = proto::AcquireRequest { wait: seconds(60), ..long_lease("expired") };
+    let next = granted(&mut client, request).await;
+    let token_rise = token(&next) - token(&expired);
+    assert!((1..1_000).contains(&token_rise), "the tokens have followed the clock");
+    assert_eq!(incarnation(&cluster.nodes[0]), before);
+    assert_not_granted(&proxies[1], "daily").await;
+}

@@ -199,16 +199,18 @@ impl NodeRecovery {
         &self,
         recovering: &RecoveringNode,
     ) -> Result<Option<usize>, RecoveryError> {
-        let resumes = recovering.care == RecoveryAction::Counters
+        let mut resumes = recovering.care == RecoveryAction::Counters
             && self.membership.may_lack_leases(recovering, self.env.now());
 
         let locks = match recovering.care {
             RecoveryAction::Lengthen { ms, over } => {
                 let extended = self.extend_locks(recovering, ms).await?;
+                let wait_ms = self.membership.clock_step_wait_ms(ms);
+                resumes = wait_ms < ms;
 
                 // Keys expire early until the scan reaches them, so the wait counts from its end.
                 let now = self.env.now();
-                let is_too_early = now < extended + Duration::from_millis(ms);
+                let is_too_early = now < extended + Duration::from_millis(wait_ms);
                 if !over || (is_too_early && self.membership.may_lack_leases(recovering, now)) {
                     return Ok(None);
                 }
