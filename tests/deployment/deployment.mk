@@ -42,6 +42,12 @@ prove-memory: $(VENV)/ready
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	WAITERS=$(or $(WAITERS),300) $(OPERATIONS) operations.test_memory -k every_transport
 
+## prove-sentinel: Count the jobs that a planned Sentinel failover ends under min-replicas-to-write
+prove-sentinel: $(VENV)/ready
+	@tools/need redis-server=redis-server
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	$(OPERATIONS) operations.prove_sentinel
+
 ## prove-kubernetes: Apply the chart and the manifests to a Kubernetes API server and scheduler
 prove-kubernetes: $(VENV)/ready target/helm/ready target/kubernetes/ready
 	@tools/need etcd=etcd-server openssl=openssl
@@ -57,4 +63,4 @@ test-packages:
 	tests/deployment/packages/run target/deb/test/redlockd_*.deb
 
 .PHONY: test-compose test-production test-systemd test-unit test-kubernetes test-operations
-.PHONY: prove-memory prove-kubernetes test-packages
+.PHONY: prove-memory prove-sentinel prove-kubernetes test-packages
