@@ -11,7 +11,7 @@ use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use redlockd_cluster::coordinator::ServerStatusSnapshot;
+use redlockd_cluster::coordinator::{ReadinessCheck, ServerStatusSnapshot};
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::task::spawn_boxed;
@@ -150,24 +150,30 @@ async fn metrics(
 }
 
 /// Handles `/readyz`: 200 if locks can be granted, otherwise 503 with the reasons. `?verbose` adds
-/// a line per node.
+/// a line per node, and `?exclude=full` accepts servers that are out of memory.
 async fn ready(
     State(admin): State<AdminService>,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
 ) -> Result<Response, AccessDeniedResponse> {
-    let (status, mut text) = match admin.coordinator.ready() {
+    let query = query.unwrap_or_default();
+    let (status, mut text) = match admin.coordinator.check_readiness(requested_check(&query)) {
         Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
         Err(reasons) => {
             (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", reasons.join("; ")))
         }
     };
 
-    if query.as_deref().is_some_and(is_verbose) {
+    if is_verbose(&query) {
         admin.authorize(&headers)?;
         append_node_states(&mut text, &admin.coordinator);
     }
     Ok((status, text).into_response())
+}
+
+fn requested_check(query: &str) -> ReadinessCheck {
+    let allows_full = query.split('&').any(|parameter| parameter == "exclude=full");
+    if allows_full { ReadinessCheck::AllowFull } else { ReadinessCheck::Strict }
 }
 
 fn is_verbose(query: &str) -> bool {

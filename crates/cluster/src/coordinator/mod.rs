@@ -65,6 +65,8 @@ use client_activity::ClientActivity;
 use history::LockHistory;
 use lease_cache::LeaseCache;
 use node_observer::no_vote_reason;
+#[doc(hidden)]
+pub use readiness::ReadinessCheck;
 use release_notifications::PubSubSubscriptions;
 use replacement::Replacement;
 pub use token::FencingCounter;
@@ -433,11 +435,15 @@ impl Coordinator {
     /// Checks that locks can be granted: a quorum can vote, the fencing counter is usable and the
     /// proxy is not shutting down. The error lists every unmet condition.
     pub fn ready(&self) -> Result<(), Vec<String>> {
-        let mut reasons = self.missing_quorum_reasons();
+        self.check_readiness(ReadinessCheck::Strict)
+    }
+
+    pub(crate) fn check_readiness(&self, check: ReadinessCheck) -> Result<(), Vec<String>> {
+        let mut reasons = self.missing_quorum_reasons(check);
 
         if let FencingCounter::Designated(fence) = &self.counter {
             let link = fence.link();
-            if !link.can_serve() {
+            if !check.accepts(link) {
                 let problem = if link.is_up() { "rejects writes" } else { "is unreachable" };
                 reasons.push(format!("the fencing counter at {} {problem}", link.address()));
             }
@@ -451,8 +457,8 @@ impl Coordinator {
     }
 
     /// Explains why no quorum can vote. The result is empty if one can.
-    fn missing_quorum_reasons(&self) -> Vec<String> {
-        let voting = self.voting();
+    fn missing_quorum_reasons(&self, check: ReadinessCheck) -> Vec<String> {
+        let voting = self.links.iter().filter(|link| check.accepts(link)).count();
         let needed = self.quorum().size();
         if voting >= needed {
             return Vec::new();
@@ -468,6 +474,7 @@ impl Coordinator {
 
         for link in &self.links {
             if link.is_up()
+                && !check.accepts(link)
                 && let Some(error) = link.status().refuses
             {
                 let why = explain_refusal(&error);

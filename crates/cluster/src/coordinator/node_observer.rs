@@ -5,6 +5,7 @@ use std::time::Duration;
 use redlockd_engine::membership::{Recovering, RecoveryReason, VoteStatus};
 use tracing::{error, info, warn};
 
+use super::explain_refusal;
 use crate::metrics::NodeMetrics;
 use crate::node::ServerInfo;
 use crate::node::link::LinkObserver;
@@ -124,6 +125,14 @@ impl LinkObserver for NodeObserver {
 
     fn on_evictions(&self, keys: u64) {
         self.metrics.evicted(keys);
+    }
+
+    fn on_write_refusal(&self, error: Option<&str>) {
+        let node = self.metrics.address();
+        match error.map(explain_refusal) {
+            Some(why) => warn!(node, %why, "server rejects writes, so it cannot grant new locks"),
+            None => info!(node, "server accepts writes again"),
+        }
     }
 
     fn on_reach(&self, reach: &Reachability) {

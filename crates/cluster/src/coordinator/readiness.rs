@@ -15,6 +15,23 @@ use crate::node::link::NodeLink;
 /// The key that [`Coordinator::probe_writes`] sets. Nothing reads it.
 const WRITE_PROBE_KEY: &str = "redlockd:about:probe";
 
+/// The conditions that a server must meet to count towards the proxy's readiness.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReadinessCheck {
+    /// The server can grant new locks.
+    Strict,
+    /// The server may be out of memory, because it then still renews and releases held locks.
+    AllowFull,
+}
+
+impl ReadinessCheck {
+    pub(super) fn accepts(self, link: &NodeLink) -> bool {
+        link.can_serve() || (self == Self::AllowFull && link.is_only_full())
+    }
+}
+
 struct ProbeTokenReceiver(mpsc::UnboundedSender<Result<IssuedToken, NodeErrorKind>>);
 
 impl TokenReceiver for ProbeTokenReceiver {

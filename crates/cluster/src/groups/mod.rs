@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::coordinator::client_activity::ClientActivity;
-use crate::coordinator::{Coordinator, NoQuorum, NodeDiagnostic};
+use crate::coordinator::{Coordinator, NoQuorum, NodeDiagnostic, ReadinessCheck};
 use crate::metrics::Metrics;
 use crate::node::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
@@ -217,12 +217,14 @@ impl NodeGroupRouter {
     ///
     /// One healthy group is enough, because another proxy would not help callers of a failed group.
     pub fn ready(&self) -> Result<(), Vec<String>> {
-        let problems = self.problems();
-        if problems.len() < self.all.len() {
-            Ok(())
-        } else {
-            Err(problems.into_iter().flat_map(|(_, reasons)| reasons).collect())
-        }
+        self.check_readiness(ReadinessCheck::Strict)
+    }
+
+    /// Checks the groups like [`Self::ready`], but counts the servers that pass `check`.
+    #[doc(hidden)]
+    pub fn check_readiness(&self, check: ReadinessCheck) -> Result<(), Vec<String>> {
+        let problems: Vec<_> = self.iter().map(|group| self.check_group(group, check)).collect();
+        if problems.iter().any(Vec::is_empty) { Ok(()) } else { Err(problems.concat()) }
     }
 
     /// Returns the group that can lose the fewest nodes before it loses its quorum.
@@ -235,9 +237,13 @@ impl NodeGroupRouter {
     /// Returns the reasons why `group` cannot grant some or all of its locks. Empty if it is
     /// healthy.
     pub fn group_problems(&self, group: &NodeGroup) -> Vec<String> {
+        self.check_group(group, ReadinessCheck::Strict)
+    }
+
+    fn check_group(&self, group: &NodeGroup, check: ReadinessCheck) -> Vec<String> {
         let mut reasons = group
             .coordinators()
-            .find_map(|coordinator| coordinator.ready().err())
+            .find_map(|coordinator| coordinator.check_readiness(check).err())
             .unwrap_or_default();
         let ours = self.configured.iter().filter(|(_, place)| place.involves(&group.name));
         reasons.extend(ours.filter_map(|entry| self.routing_mismatch(entry)));

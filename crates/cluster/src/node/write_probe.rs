@@ -33,6 +33,8 @@ struct WriteProbeState {
     /// tested.
     acquire_test: Option<Operation>,
     refused: Option<Arc<str>>,
+    /// Whether the server refused writes at the last call of [`WriteProbe::take_change`].
+    was_refusing: bool,
     suspected: bool,
     last_probe: Option<Instant>,
 }
@@ -56,6 +58,18 @@ impl WriteProbe {
     /// Returns the server's error if it rejected the last test write.
     pub fn refused(&self) -> Option<Arc<str>> {
         self.state().refused.clone()
+    }
+
+    /// Returns whether the server rejected the last test write because it is out of memory.
+    pub(super) fn is_full(&self) -> bool {
+        self.state().refused.as_deref().is_some_and(|error| error.contains("OOM "))
+    }
+
+    /// Returns whether the server has begun or ceased to reject writes since the last call.
+    pub(super) fn take_change(&self) -> bool {
+        let mut state = self.state();
+        let is_refusing = state.refused.is_some();
+        std::mem::replace(&mut state.was_refusing, is_refusing) != is_refusing
     }
 
     /// Schedules an early test write, after an operation failed with a server error.

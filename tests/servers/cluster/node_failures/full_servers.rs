@@ -71,3 +71,43 @@ async fn every_type_of_lease_is_renewed_adopted_and_released() {
         }
     }
 }
+
+async fn wait_for_probe(proxy: &Proxy, path: &str, expected: u16) {
+    until(path, async || {
+        // A refused acquire makes the proxy test its writes sooner.
+        let request = proto::AcquireRequest { ttl: millis(200), ..request_for("probe") };
+        let _ = proxy.client().await.acquire(request).await;
+        (proxy.http_get(path).await.0 == expected).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_shipped_probe_excuses_only_a_full_server_that_has_its_vote() {
+    const SHIPPED: &str = "/readyz?exclude=full";
+
+    let Deployment { cluster, proxy } =
+        Deployment::nodes(1).counter_server().patient().start().await;
+    let node = &cluster.nodes[0];
+
+    for server in [cluster.counter(), node] {
+        server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+        wait_for_probe(&proxy, "/readyz", 503).await;
+        wait_for_probe(&proxy, SHIPPED, 200).await;
+        assert_contains(&proxy.http_get("/readyz?verbose&exclude=full").await.1, &["OOM"]);
+        proxy.wait_for_log("server rejects writes").await;
+
+        server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
+        proxy.ready().await;
+        proxy.wait_for_log("server accepts writes again").await;
+    }
+
+    node.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    node.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    wait_for_probe(&proxy, SHIPPED, 503).await;
+    node.cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+    wait_for_probe(&proxy, SHIPPED, 200).await;
+
+    node.cli(&["FLUSHALL"]);
+    wait_for_probe(&proxy, SHIPPED, 503).await;
+}

@@ -126,6 +126,9 @@ pub trait LinkObserver: Send + Sync + 'static {
     /// Reports the number of keys that the server has evicted since the last report.
     #[doc(hidden)]
     fn on_evictions(&self, _keys: u64) {}
+    /// Reports that the server has begun to reject writes, or with `None` accepts them again.
+    #[doc(hidden)]
+    fn on_write_refusal(&self, _error: Option<&str>) {}
 }
 
 /// A snapshot of a node's connection, queue and vote status.
@@ -428,9 +431,16 @@ impl NodeLink {
 
     /// Returns whether the server responds, accepts writes and, if it is a lock node, may vote.
     pub fn can_serve(&self) -> bool {
-        self.is_up()
-            && self.writes.refused().is_none()
-            && self.membership.as_ref().is_none_or(MembershipHandle::may_vote)
+        self.is_up() && self.writes.refused().is_none() && self.has_vote()
+    }
+
+    /// Returns whether only a lack of memory keeps the server from serving.
+    pub(crate) fn is_only_full(&self) -> bool {
+        self.is_up() && self.writes.is_full() && self.has_vote()
+    }
+
+    fn has_vote(&self) -> bool {
+        self.membership.as_ref().is_none_or(MembershipHandle::may_vote)
     }
 
     /// Returns how many system suspends (such as a paused VM) the proxy has detected on its own
@@ -580,6 +590,10 @@ impl NodeLink {
     fn queue_probe(&self) -> BoxFuture<'static, ()> {
         let now = self.env.now();
         self.publish_responsiveness();
+
+        if self.writes.take_change() {
+            self.observer.on_write_refusal(self.writes.refused().as_deref());
+        }
 
         let is_periodic = self.membership.is_some() || self.writes.tests_acquires();
         if let Some(op) = self.writes.due_operation(now, is_periodic, || self.env.secret()) {
