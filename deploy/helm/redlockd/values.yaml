@@ -76,6 +76,9 @@ securityContext:
 
 terminationGracePeriodSeconds: 30
 
+# Merged into the default probe, which gets /readyz?exclude=full every 2 seconds.
+readinessProbe: {}
+
 # There is no CPU limit, because a throttled proxy renews leases late.
 resources:
   requests: {cpu: 250m, memory: 64Mi}
@@ -85,6 +88,12 @@ podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
 tolerations: []
+affinity: {}
+priorityClassName: ""
+# Added to the chart's constraint for kubernetes.io/hostname, unless one has that key. The
+# labelSelector defaults to this release's pods. For example:
+#   - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
+topologySpreadConstraints: []
 
 # These two need the Prometheus Operator. Set the labels that your Prometheus selects.
 podMonitor: {enabled: false, labels: {}}

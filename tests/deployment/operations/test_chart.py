@@ -161,6 +161,38 @@ class Chart(SandboxTest):
         self.assertTrue(pod["automountServiceAccountToken"])
         self.assertNotIn("ServiceAccount", [document["kind"] for document in documents])
 
+    def test_the_readiness_probe_is_merged_into_the_default(self) -> None:
+        def probe(**values: object) -> object:
+            return proxy_pod(render_chart(**values))["spec"]["containers"][0]["readinessProbe"]
+
+        timing = {"periodSeconds": 2, "timeoutSeconds": 2}
+        get = {"path": "/readyz?exclude=full", "port": "metrics", "scheme": "HTTP"}
+        # An upgrade with --reuse-values can lack these keys.
+        self.assertEqual(probe(readinessProbe=None, topologySpreadConstraints=None), timing | {"httpGet": get})
+
+        self.assertEqual(
+            probe(
+                readinessProbe={"httpGet": {"path": "/livez"}, "periodSeconds": 5}, config={"tls": {"metrics": True}}
+            ),
+            timing | {"httpGet": get | {"path": "/livez", "scheme": "HTTPS"}, "periodSeconds": 5},
+        )
+        self.assertEqual(probe(readinessProbe={"grpc": {"port": 50051}}), timing | {"grpc": {"port": 50051}})
+
+    def test_scheduling_values_reach_the_pod(self) -> None:
+        affinity = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "rack"}]}}
+        zones = {"topologyKey": "topology.kubernetes.io/zone", "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
+        pod = proxy_pod(render_chart(affinity=affinity, priorityClassName="locks", topologySpreadConstraints=[zones]))
+        self.assertEqual(pod["spec"]["affinity"], affinity)
+        self.assertEqual(pod["spec"]["priorityClassName"], "locks")
+
+        added, default = pod["spec"]["topologySpreadConstraints"]
+        self.assertEqual(default["labelSelector"], {"matchLabels": pod["metadata"]["labels"]})
+        self.assertEqual(added, zones | {"labelSelector": default["labelSelector"]})
+
+        machines = default | {"maxSkew": 2, "labelSelector": {"matchLabels": {"team": "shop"}}}
+        pod = proxy_pod(render_chart(topologySpreadConstraints=[machines]))
+        self.assertEqual(pod["spec"]["topologySpreadConstraints"], [machines])
+
     def test_the_image_may_have_a_numeric_tag_and_a_digest(self) -> None:
         digest = "sha256:" + "ab" * 32
         documents = render_chart(

@@ -18,6 +18,11 @@ class Manifests(SandboxTest):
         ports = {port["port"] for rule in policy["spec"]["egress"] for port in rule["ports"]}
         self.assertLessEqual({6379, 26379, 4317}, ports)
 
+    def test_the_readiness_probes_accept_a_full_server(self) -> None:
+        for folder in (manifests.BASE, manifests.SMALL):
+            (container,) = manifests.proxy_pod(manifests.kustomize(folder))["spec"]["containers"]
+            self.assertEqual(container["readinessProbe"]["httpGet"]["path"], "/readyz?exclude=full")
+
     def test_only_the_manifest_with_a_certificate_declares_tls(self) -> None:
         service = manifests.only("Service", manifests.kustomize(manifests.BASE))
         self.assertEqual(service["spec"]["ports"][0]["appProtocol"], "tls")

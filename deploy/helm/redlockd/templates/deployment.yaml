@@ -2,6 +2,12 @@
 {{- fail "the chart's defaults for the service account and security contexts are missing; replace --reuse-values with --reset-then-reuse-values" }}
 {{- end }}
 {{- $scheme := ternary "HTTPS" "HTTP" (dig "tls" "metrics" false .Values.config) }}
+{{- /* These defaults are not in values.yaml, so that an upgrade with --reuse-values has them too. */}}
+{{- $readiness := dict "periodSeconds" 2 "timeoutSeconds" 2 }}
+{{- $customReadiness := .Values.readinessProbe | default dict }}
+{{- if not (pick $customReadiness "exec" "grpc" "tcpSocket") }}
+{{- $_ := set $readiness "httpGet" (dict "path" "/readyz?exclude=full" "port" "metrics" "scheme" $scheme) }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -31,16 +37,28 @@ spec:
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
       securityContext: {{ toJson .Values.podSecurityContext }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
       topologySpreadConstraints:
+        {{- $ownPods := dict "matchLabels" (include "redlockd.selector" . | fromYaml) }}
+        {{- $spreadKeys := list }}
+        {{- range .Values.topologySpreadConstraints }}
+        {{- $spreadKeys = append $spreadKeys .topologyKey }}
+        - {{ set (deepCopy .) "labelSelector" (.labelSelector | default $ownPods) | toJson }}
+        {{- end }}
+        {{- if not (has "kubernetes.io/hostname" $spreadKeys) }}
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
           # A cordoned machine would otherwise count as empty, and block rollouts and drains.
           nodeTaintsPolicy: Honor
           matchLabelKeys: [pod-template-hash]
-          labelSelector:
-            matchLabels:
-              {{- include "redlockd.selector" . | nindent 14 }}
+          labelSelector: {{ toJson $ownPods }}
+        {{- end }}
       initContainers: {{ toJson .Values.initContainers }}
       containers:
         - name: redlockd
@@ -56,10 +74,7 @@ spec:
             httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}
             periodSeconds: 10
             timeoutSeconds: 5
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics, scheme: {{ $scheme }}}
-            periodSeconds: 2
-            timeoutSeconds: 2
+          readinessProbe: {{ mergeOverwrite $readiness $customReadiness | toJson }}
           resources: {{ toJson .Values.resources }}
           securityContext: {{ toJson .Values.securityContext }}
           volumeMounts:
