@@ -35,6 +35,6 @@ pub fn documented_acls() -> [String; 3] {
     let page = std::fs::read_to_string(program().with_file_name("operations.md")).unwrap();
     let lines = page.lines().filter_map(|line| line.strip_prefix("ACL SETUSER proxy "));
     let additions = page.split('`').find(|code| code.starts_with("+hget"));
-    let rules: Vec<String> = lines.chain(additions).map(str::to_owned).collect();
+    let rules: Vec<String> = lines.take(2).chain(additions).map(str::to_owned).collect();
     rules.try_into().expect("two ACL lines and the additions for the quorum counter")
 }

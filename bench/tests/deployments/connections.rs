@@ -106,8 +106,8 @@ fn start_secured_cluster(files: &Certificates) -> (RedisCluster, String) {
     })
     .unwrap();
 
-    let docs = include_str!("../../../docs/cluster-and-sentinel.md");
-    let acl = docs.lines().find(|line| line.starts_with("ACL SETUSER proxy ")).unwrap();
+    let docs = include_str!("../../../docs/operations.md");
+    let acl = docs.lines().find(|line| line.contains(" +cluster|slots ")).unwrap();
     let acl = acl.replace(">password", ">s3cret");
     for member in 0..ports.len() {
         cluster.command(member, &acl.split(' ').collect::<Vec<_>>()).unwrap();

@@ -34,7 +34,9 @@ pub(super) async fn check_commands(
     } else {
         // The proxy never deletes keys on the counter server.
         let lease = TestLease::new("");
-        vec![vec![lease.acquire()], vec![Operation::probe_writes("", &lease.key, false)]]
+        // On a key that exists, the probe would skip its last command on Redis 6.0.
+        let unused_key = TestLease::new("").key;
+        vec![vec![lease.acquire()], vec![Operation::probe_writes("", &unused_key, false)]]
     };
 
     for batch in batches {

@@ -202,6 +202,21 @@ class Guards(ServiceTest):
         self.assertIn("works only as the single node", proxy.run("nodes on-data-loss", "wait").stderr)
         self.granted(proxy, "lock")
 
+    def test_check_and_the_proxy_agree_on_the_acl_rule_of_the_oldest_counter_server(self) -> None:
+        manual = (Path(__file__).parents[3] / "docs/operations.md").read_text()
+        rule = re.findall(r"^ACL SETUSER proxy on >password (.*)", manual, re.MULTILINE)[1]
+        node = Service(self.sandbox, Profile())
+        counter = Service(self.sandbox, OLDEST)
+        flags = (*RESUME, "--fencing-url", counter.url)
+
+        # The gateway connects as the default user.
+        counter.admin.execute_command("ACL", "SETUSER", "default", *rule.split(), "+acl", "-pexpireat")
+        self.assertIn("warning permission", check(node.url, *flags).stdout)
+
+        counter.admin.execute_command("ACL", "SETUSER", "default", *rule.split())
+        self.assertNotIn("warning permission", check(node.url, *flags).stdout)
+        self.token(self.serve(node.url, *flags))
+
     def test_a_stored_wait_on_an_anonymous_server_can_be_changed(self):
         profile = Profile()
         service = Service(self.sandbox, profile)

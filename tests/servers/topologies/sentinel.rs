@@ -176,7 +176,7 @@ async fn sentinels_and_primary_have_their_own_logins_over_tls() {
     );
     let primary = start_redis(&options.split(' ').collect::<Vec<_>>());
 
-    let docs = include_str!("../../../docs/cluster-and-sentinel.md");
+    let docs = include_str!("../../../docs/operations.md");
     let rules = docs.lines().find_map(|line| line.strip_prefix("ACL SETUSER watcher ")).unwrap();
     let mut sentinels = Vec::new();
     let sentinel_ports = [(); 3].map(|()| free_port());

@@ -103,8 +103,8 @@ async fn tls_and_the_documented_acl_work_behind_dead_seeds() {
     };
     let cluster = RedisCluster::start(Some(&server_program()), 3, 0, options).unwrap();
 
-    let docs = include_str!("../../../docs/cluster-and-sentinel.md");
-    let acl = docs.lines().find(|line| line.starts_with("ACL SETUSER proxy ")).unwrap();
+    let docs = include_str!("../../../docs/operations.md");
+    let acl = docs.lines().find(|line| line.contains(" +cluster|slots ")).unwrap();
     for member in 0..3 {
         cluster.command(member, &acl.split(' ').collect::<Vec<_>>()).unwrap();
     }
