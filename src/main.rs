@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{FromArgMatches, Subcommand};
 use redlock_types::text;
 use redlockd::commands::args::{
@@ -29,7 +29,7 @@ fn main() -> ExitCode {
 
 fn parse_and_run() -> Result<ExitCode, clap::Error> {
     let parser = ignore_empty_variables(command_line()).long_version(LONG_VERSION);
-    let matches = parser.try_get_matches()?;
+    let matches = parser.try_get_matches().map_err(suggest_nodes_command)?;
 
     let code = match matches.subcommand_name() {
         Some(name) if AddedServerCommand::has_subcommand(name) => {
@@ -71,6 +71,18 @@ fn run(command: Command) -> ExitCode {
         Command::Completions(args) => commands::man_and_completions::completions(&args),
         Command::Man(args) => commands::man_and_completions::man(&args),
     }
+}
+
+/// Suggests `redlockd nodes` for the names that other tools give such a command.
+fn suggest_nodes_command(mut error: clap::Error) -> clap::Error {
+    if let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand)
+        && ["status", "health", "info", "ping"].contains(&name.as_str())
+    {
+        let tip = "to see whether a proxy can grant locks, run `redlockd nodes`";
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
 }
 
 /// Prints a clap error and returns the usage exit code. Help and version go to stdout with code 0.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::address::topology::Topology;
+use redlockd_cluster::node::address::topology::{OWN_SENTINEL_ADDRESSES, Topology};
 use redlockd_cluster::node::{
     ConnectionFailure, ConnectionStep, DiscoveredPrimary, HashSlotProblem,
 };
@@ -108,9 +108,10 @@ fn adapt(
             if step == Some(ConnectionStep::SentinelMajority) =>
         {
             finding.name = "sentinels";
-            finding.advice = "Start the Sentinels, or correct their addresses, their login or the \
-                 service name"
-                .to_owned();
+            finding.advice = format!(
+                "Start the Sentinels, or correct their addresses, their login, the service name or \
+                 the URL's choice of TLS. {OWN_SENTINEL_ADDRESSES}"
+            );
         }
         _ => {}
     }

@@ -8,6 +8,7 @@ use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::identity::{is_minimum_hold, lease_id};
 use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity};
 use redlockd_engine::lease::{HoldMode, LeaseId, LockName, LockValue, OwnerLabel, Ttl};
+use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::operations::semaphore::slot_name;
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::voting::reply::{Reply, StoredLock};
@@ -116,6 +117,19 @@ impl Coordinator {
         Ok(self.all_holders(name).await?.0)
     }
 
+    /// Replaces the reply of each node that may need a bootstrap with its status, which has that
+    /// remedy. `redlockd run` prints it while it waits.
+    fn explain_new_nodes(&self, mut replies: Vec<String>) -> Vec<String> {
+        for (reply, link) in replies.iter_mut().zip(self.links.iter()) {
+            if link.is_up()
+                && let Some(status @ VoteStatus::New { .. }) = link.status().vote_status
+            {
+                *reply = status.to_string();
+            }
+        }
+        replies
+    }
+
     /// Reads every lease on `name`.
     ///
     /// Also returns the nodes' replies to the first round of reads, and the nodes that store the
@@ -144,7 +158,8 @@ impl Coordinator {
 
         match occupancy {
             LockOccupancy::Unknown => {
-                Err(self.no_quorum(fan_out.with(|state| state.round.report())))
+                let replies = fan_out.with(|state| state.round.report());
+                Err(self.no_quorum(self.explain_new_nodes(replies)))
             }
             LockOccupancy::Free => Ok((Vec::new(), fan_out, Vec::new())),
             LockOccupancy::Held { value, left_ms, by, sharers } => {

@@ -137,10 +137,14 @@ pub fn accept<B>(request: &mut Request<B>) -> Result<MethodDescriptor, ConnectRe
 fn resolve_method<B>(request: &Request<B>) -> Result<MethodDescriptor, ConnectRejection> {
     let path = request.uri().path();
     let Some(method) = json::method(path) else {
-        let message = format!(
+        let mut message = format!(
             "unknown RPC path {:?}; use a path such as POST /redlock.v1.LockService/Acquire",
             abbreviate(path)
         );
+        if request.method() == Method::GET {
+            message += ". /metrics, /readyz, /livez and the status page are on the port of \
+                        --metrics-listen, 9464 by default";
+        }
         return Err(ConnectRejection::unsupported(StatusCode::NOT_FOUND, None, message));
     };
 

@@ -26,6 +26,12 @@ const CLUSTER_FORM: &str =
 const SENTINEL_FORM: &str =
     "expected redis+sentinel://host:26379,host:26379,host:26379/SERVICE[/DATABASE]";
 
+/// The remedy for Sentinels that share one address, which cannot show that a majority agrees.
+#[doc(hidden)]
+pub const OWN_SENTINEL_ADDRESSES: &str = "Each Sentinel needs its own address: in place of a load \
+    balancer or a Kubernetes Service, list the pods of a headless Service, as in \
+    redis-0.redis-headless:26379";
+
 /// A hostname or IP address with a TCP port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -238,12 +244,12 @@ fn sentinel_node(hosts: &str, tail: &str) -> Result<(Vec<Topology>, u8), String>
     }
 
     if sentinels.iter().collect::<BTreeSet<_>>().len() < sentinels.len() {
-        return Err("the URL lists a Sentinel twice".into());
+        return Err(format!("the URL lists a Sentinel twice. {OWN_SENTINEL_ADDRESSES}"));
     }
     if sentinels.len() < MIN_SENTINELS {
         return Err(format!(
             "the URL lists too few Sentinels ({}); list every Sentinel, and run at least \
-             {MIN_SENTINELS}",
+             {MIN_SENTINELS}. {OWN_SENTINEL_ADDRESSES}",
             sentinels.len()
         ));
     }
