@@ -2,22 +2,31 @@
 //!
 //! The cluster's empty Redis nodes can then grant locks immediately.
 
+use std::collections::{BTreeMap, HashSet};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cli::output;
 use redlockd_cluster::coordinator::ServerHealth;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter};
 use redlockd_cluster::metrics::Registry;
-use redlockd_engine::membership::MembershipView;
+use redlockd_engine::membership::{MembershipView, VoteStatus};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use super::{UNAVAILABLE, output_exit_code, report_config_errors, runtime};
 use crate::commands::args::BootstrapArgs;
-use crate::commands::preflight;
+use crate::commands::preflight::{self, BootstrapReport, STARTING_OVER};
 use crate::config::ProxyConfig;
-use crate::proxy;
+use crate::proxy::{self, GroupTask};
+
+/// The pause between two inspections, while a server does not respond.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The interval at which the nodes' states are read.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `redlockd bootstrap`: initialises a new cluster and waits until every Redis node can take
 /// part in quorums.
@@ -47,58 +56,152 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
 }
 
 async fn until_all_vote(config: &ProxyConfig, wait: Duration) -> Result<usize, proxy::StartError> {
-    for note in preflight::must_be_safe_to_bootstrap(config).await? {
-        output::note(note);
-    }
+    let report = preflight::must_be_safe_to_bootstrap(config).await?;
+    let mut bootstrap = Bootstrap::new(config)?;
+    bootstrap.on_report(report);
 
-    let mut background = JoinSet::new();
-    let groups = proxy::start_on(&[Handle::current()], config, &Registry::new()?, &mut background)?;
-
-    let began = groups.now();
-    loop {
-        let problems = missing(&groups);
-        if problems.is_empty() {
-            return Ok(groups.iter().map(NodeGroup::voting).sum());
-        }
-
-        if groups.now() - began >= wait {
-            let advice = "bootstrapping requires that every server responds and that none holds redlockd data; run `redlockd \
-                 check` to inspect them";
-            let lines = [problems, group_results(&groups), vec![advice.to_owned()]];
-            return Err(lines.concat().join("\n").into());
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    match timeout(wait, bootstrap.complete(config)).await {
+        Ok(outcome) => outcome,
+        Err(_) => Err(bootstrap.describe_failure().into()),
     }
 }
 
-/// Returns one line per node group, if there are several. A group is bootstrapped even if another
-/// one cannot be.
-fn group_results(groups: &NodeGroupRouter) -> Vec<String> {
-    let problems = groups.problems();
-    let lines = Vec::from_iter(groups.iter().map(|group| {
-        let is_ready = problems.iter().all(|(name, _)| **name != group.name);
-        let result = if is_ready { "grants locks" } else { "grants no locks" };
-        format!("group {} {result}", group.name)
-    }));
-    if lines.len() > 1 { lines } else { Vec::new() }
-}
-
-/// Returns the reasons why bootstrapping is not complete yet, or an empty list if it is.
+/// A proxy without listeners that starts a new node group only once all its servers respond.
 ///
-/// The list covers each Redis node that cannot vote yet, and each node group that is not ready.
-fn missing(groups: &NodeGroupRouter) -> Vec<String> {
-    let mut problems = Vec::new();
-    for node in groups.iter().flat_map(NodeGroup::nodes) {
-        let (health, why) = node.condition();
-        if health != ServerHealth::Up {
-            problems.push(format!("{}: {why}", node.address));
-        }
-    }
-    for (_, reasons) in groups.problems() {
-        problems.extend(reasons);
+/// A running group stores its node list, so a mistyped address would outlast its correction.
+struct Bootstrap {
+    groups: Arc<NodeGroupRouter>,
+    /// The tasks of the groups that have not started, by the group's index.
+    unstarted: BTreeMap<usize, Vec<GroupTask>>,
+    background: JoinSet<()>,
+    printed_notes: HashSet<String>,
+    /// The servers that keep a group from starting.
+    unreachable: Vec<Arc<str>>,
+}
+
+impl Bootstrap {
+    fn new(config: &ProxyConfig) -> Result<Self, proxy::StartError> {
+        let mut unstarted = BTreeMap::<usize, Vec<GroupTask>>::new();
+        let mut keep = |group, task| unstarted.entry(group).or_default().push(task);
+        let groups = proxy::build_on(&[Handle::current()], config, &Registry::new()?, &mut keep)?;
+
+        let mut background = JoinSet::new();
+        background.spawn(groups.clone().run_migrations());
+        Ok(Self {
+            groups,
+            unstarted,
+            background,
+            printed_notes: HashSet::new(),
+            unreachable: Vec::new(),
+        })
     }
 
-    if problems.is_empty() && groups.iter().any(lacks_cluster_id) {
+    /// Prints the new notes, and starts the groups whose servers have all responded.
+    fn on_report(&mut self, report: BootstrapReport) {
+        for note in report.notes {
+            if self.printed_notes.insert(note.clone()) {
+                output::note(note);
+            }
+        }
+
+        let has_complete_group = report.groups.iter().any(|group| group.unreachable.is_empty());
+        self.unreachable.clear();
+        for (index, group) in report.groups.into_iter().enumerate() {
+            // A new group gets its routing table from those in use, even if they lack a server.
+            if group.unreachable.is_empty() || (group.has_voter && has_complete_group) {
+                for task in self.unstarted.remove(&index).unwrap_or_default() {
+                    self.background.spawn(task);
+                }
+            } else {
+                self.unreachable.extend(group.unreachable);
+            }
+        }
+    }
+
+    /// Waits until every node votes, and returns their number.
+    async fn complete(&mut self, config: &ProxyConfig) -> Result<usize, proxy::StartError> {
+        while !self.unstarted.is_empty() {
+            sleep(RETRY_INTERVAL).await;
+            self.on_report(preflight::must_be_safe_to_bootstrap(config).await?);
+        }
+
+        while !self.problems().is_empty() {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(self.groups.iter().map(NodeGroup::voting).sum())
+    }
+
+    /// Returns the reasons why the groups that have started are not ready.
+    fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        for (index, group) in self.groups.iter().enumerate() {
+            if !self.unstarted.contains_key(&index) {
+                problems.extend(group_problems(group, &self.groups));
+            }
+        }
+        problems
+    }
+
+    fn describe_failure(&self) -> String {
+        let mut lines = self.problems();
+        if !lines.is_empty() {
+            lines.push(format!(
+                "bootstrapping requires that every server responds and that none holds redlockd \
+                 data; run `redlockd check` to inspect them. {STARTING_OVER}"
+            ));
+        }
+
+        if !self.unstarted.is_empty() {
+            lines.push(format!(
+                "cannot use {}, and an incomplete group of servers is left unchanged; fix the errors \
+                 above, and repeat this command",
+self.unreachable.join(", ")
+            ));
+        }
+        lines.extend(self.group_results());
+        lines.join("\n")
+    }
+
+    /// Returns one line per node group, if there are several. A group is bootstrapped even if
+    /// another one cannot be.
+    fn group_results(&self) -> Vec<String> {
+        let problems = self.groups.problems();
+        let lines = Vec::from_iter(self.groups.iter().enumerate().map(|(index, group)| {
+            let result = if self.unstarted.contains_key(&index) {
+                "grants no locks if it is new, and is unchanged"
+            } else if problems.iter().any(|(name, _)| **name == group.name) {
+                "grants no locks"
+            } else {
+                "grants locks"
+            };
+            format!("group {} {result}", group.name)
+        }));
+        if lines.len() > 1 { lines } else { Vec::new() }
+    }
+}
+
+/// Returns the reason for each node of `group` that cannot vote, or else why it is not ready.
+fn group_problems(group: &NodeGroup, groups: &NodeGroupRouter) -> Vec<String> {
+    let mut problems = Vec::new();
+    for node in group.nodes() {
+        let is_new = matches!(node.status.vote_status, Some(VoteStatus::New { .. }));
+        let why = match node.condition() {
+            (ServerHealth::Up, _) => continue,
+            // The usual message would recommend this very command.
+            (ServerHealth::Quarantined, _) if is_new => match &node.status.refuses {
+                Some(why) => format!("the server rejects writes: {why}"),
+                None => "quarantined, because not every server is known to be new".to_owned(),
+            },
+            (_, why) => why,
+        };
+        problems.push(format!("{}: {why}", node.address));
+    }
+
+    // The group's own reasons repeat those of its nodes.
+    if problems.is_empty() {
+        problems = groups.group_problems(group);
+    }
+    if problems.is_empty() && lacks_cluster_id(group) {
         problems.push("not every node has stored the cluster ID".to_owned());
     }
     problems

@@ -63,7 +63,7 @@ impl AddressReloader {
                 &self.threads,
                 &new,
                 &self.registry,
-                &mut self.background,
+                &mut |task| drop(self.background.spawn(task)),
                 router.client_activity(),
                 Some(previous),
             )?;

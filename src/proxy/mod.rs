@@ -48,7 +48,7 @@ pub mod reload;
 mod threads;
 
 pub(crate) use address_reload::AddressReloader;
-pub(crate) use node_groups::start_on;
+pub(crate) use node_groups::{GroupTask, build_on, start_on};
 
 /// How long a shutdown waits for the final responses to be sent and for client connections to
 /// close.

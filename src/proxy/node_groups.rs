@@ -30,6 +30,9 @@ use super::StartError;
 use crate::config::settings::{CLUSTER_ID, FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::{Config, ProxyConfig};
 
+/// A Redis connection or a periodic job of a node group.
+pub(crate) type GroupTask = BoxFuture<'static, ()>;
+
 /// Starts a lock coordinator and its Redis connections for every node group, on each of `threads`.
 pub(crate) fn start_on(
     threads: &[Handle],
@@ -37,18 +40,29 @@ pub(crate) fn start_on(
     registry: &Registry,
     background: &mut JoinSet<()>,
 ) -> Result<Arc<NodeGroupRouter>, StartError> {
+    let groups = build_on(threads, config, registry, &mut |_, task| drop(background.spawn(task)))?;
+    background.spawn(groups.clone().run_migrations());
+    Ok(groups)
+}
+
+/// Builds every node group, and passes each task to `spawn` with the index of its group. A group
+/// contacts no server until its tasks run.
+pub(crate) fn build_on(
+    threads: &[Handle],
+    config: &ProxyConfig,
+    registry: &Registry,
+    spawn: &mut dyn FnMut(usize, GroupTask),
+) -> Result<Arc<NodeGroupRouter>, StartError> {
     let activity = Arc::new(ClientActivity::new(Arc::new(SystemEnv)));
     let mut all = Vec::new();
-    for config in config.each_group() {
+    for (index, config) in config.each_group().iter().enumerate() {
         if let Some(why) = &config.nodes.stale_bootstrap {
             warn!("{why}");
         }
-        all.push(start_group(threads, &config, registry, background, &activity, None)?);
+        let mut spawn = |task| spawn(index, task);
+        all.push(start_group(threads, config, registry, &mut spawn, &activity, None)?);
     }
-
-    let groups = NodeGroupRouter::new(all, config.first_routes());
-    background.spawn(groups.clone().run_migrations());
-    Ok(groups)
+    Ok(NodeGroupRouter::new(all, config.first_routes()))
 }
 
 /// Starts the coordinators of the one node group that `config` describes. `previous` is the running
@@ -57,7 +71,7 @@ pub(super) fn start_group(
     threads: &[Handle],
     config: &ProxyConfig,
     registry: &Registry,
-    background: &mut JoinSet<()>,
+    spawn: &mut dyn FnMut(GroupTask),
     activity: &Arc<ClientActivity>,
     previous: Option<&NodeGroup>,
 ) -> Result<NodeGroup, TlsError> {
@@ -67,7 +81,7 @@ pub(super) fn start_group(
     for (index, thread) in threads.iter().enumerate() {
         let _runtime_guard = thread.enter();
         let previous = previous.map(|group| &group.shards[index]);
-        let shard = start_shard(config, &tls, registry, background, previous, index == 0);
+        let shard = start_shard(config, &tls, registry, spawn, previous, index == 0);
         let coordinator = shard.coordinator.with_client_activity(activity);
         shards.push(WorkerConnections { coordinator, ..shard });
     }
@@ -81,7 +95,7 @@ fn start_shard(
     config: &ProxyConfig,
     tls: &Option<Arc<NodeTls>>,
     registry: &Registry,
-    background: &mut JoinSet<()>,
+    spawn: &mut dyn FnMut(GroupTask),
     previous: Option<&WorkerConnections>,
     is_first: bool,
 ) -> WorkerConnections {
@@ -151,7 +165,7 @@ fn start_shard(
         tasks.push(Box::pin(coordinator.clone().run_subscription(node)));
     }
 
-    spawn_until_stopped(&coordinator, all_links, tasks, background);
+    spawn_until_stopped(&coordinator, all_links, tasks, spawn);
     WorkerConnections { coordinator, membership: Some(membership) }
 }
 
@@ -159,16 +173,16 @@ fn start_shard(
 fn spawn_until_stopped(
     coordinator: &Coordinator,
     links: Vec<Arc<NodeLink>>,
-    tasks: Vec<BoxFuture<'static, ()>>,
-    background: &mut JoinSet<()>,
+    tasks: Vec<GroupTask>,
+    spawn: &mut dyn FnMut(GroupTask),
 ) {
     for link in links {
         let stopped = coordinator.stopped();
-        background.spawn(async move { link.run_until(stopped).await }.boxed());
+        spawn(async move { link.run_until(stopped).await }.boxed());
     }
     for task in tasks {
         let stopped = Box::pin(coordinator.stopped());
-        background.spawn(async move { drop(select(task, stopped).await) }.boxed());
+        spawn(async move { drop(select(task, stopped).await) }.boxed());
     }
 }
 

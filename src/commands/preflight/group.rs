@@ -18,7 +18,7 @@ use super::correction::Correction;
 use super::inspection::{INSPECT_TIMEOUT, ObservedServerState, inspect_server};
 use super::membership::StoredMembership;
 use super::topology::{self, InspectedNode};
-use super::{foreign_keys, maintenance, services};
+use super::{STARTING_OVER, foreign_keys, maintenance, services};
 use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::{Config, ProxyConfig};
 
@@ -138,6 +138,11 @@ impl GroupReport {
         preflight::tolerate_managed_eviction(&self.servers, &mut self.findings);
 
         let addresses = config.nodes.servers();
+        let counter = config.fencing.server();
+        for address in addresses.iter().chain(&counter).filter(|address| address.is_encrypted()) {
+            preflight::adapt_to_tls(&address.label(), &mut self.findings);
+        }
+
         let mut nodes = Vec::new();
         for ((address, probe), server) in addresses.iter().zip(&self.servers).zip(inspected) {
             let placement = details.placements.get(&probe.address);
@@ -256,9 +261,17 @@ impl GroupReport {
             return;
         }
 
-        let differences = differences(&settings, &config.group)
-            .into_iter()
-            .chain(policy_difference(members, &config.group));
+        let mut differences = differences(&settings, &config.group);
+        differences.extend(policy_difference(members, &config.group));
+
+        // The node list comes first. One that an operator has set is not left from a trial.
+        if settings.nodes_differ()
+            && settings.pinned_nodes.is_none()
+            && let Some((_, advice)) = differences.first_mut()
+        {
+            *advice = format!("{advice}. {STARTING_OVER}");
+        }
+
         for (value, advice) in differences {
             self.findings.push(PreflightFinding {
                 name: "settings",

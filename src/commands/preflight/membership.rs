@@ -1,7 +1,9 @@
 //! Evaluates the identities and membership records of a group's nodes as a starting proxy would.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::text::shell_quote;
 use redlockd_engine::membership::preflight::{
     FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
@@ -9,6 +11,7 @@ use redlockd_engine::membership::{MembershipView, VoteStatus};
 use redlockd_engine::nodes::clock_step::ClockSample;
 use redlockd_engine::nodes::node_identity::IdentityError;
 
+use super::STARTING_OVER;
 use super::inspection::ObservedServerState;
 use crate::config::ProxyConfig;
 use crate::config::settings::{CLUSTER_ID, ON_DATA_LOSS};
@@ -23,6 +26,8 @@ pub(super) struct StoredMembership {
     pub markers: Vec<MembershipStatus>,
     /// For each configured node, the reason why its server is the wrong one.
     refusals: Vec<Option<IdentityError>>,
+    /// The advice to set `nodes.names`, if the servers are one cluster under other names.
+    names_advice: Option<String>,
 }
 
 impl StoredMembership {
@@ -69,7 +74,10 @@ impl StoredMembership {
             };
             markers.push(status);
         }
-        Self { view, markers, refusals }
+
+        let names = stored_names(&config.nodes.names, &refusals, observed);
+        let names_advice = names.map(|names| names_advice(&names, &config.group));
+        Self { view, markers, refusals, names_advice }
     }
 
     /// Corrects the advice for wrong servers, and adds a finding for each blocked server.
@@ -83,10 +91,8 @@ impl StoredMembership {
         {
             let foreign =
                 findings.iter_mut().find(|it| it.name == "foreign" && it.node == *address);
-            if refusal.is_some()
-                && let Some(finding) = foreign
-            {
-                finding.advice = "Until then, the proxy does not use this server".to_owned();
+            if let Some(finding) = foreign {
+                self.adapt_foreign(finding, refusal.is_some());
             }
 
             if let Some(value) = self.view.blocked_message(node) {
@@ -103,6 +109,65 @@ impl StoredMembership {
             }
         }
     }
+
+    fn adapt_foreign(&self, finding: &mut PreflightFinding, is_wrong_server: bool) {
+        if let Some(advice) = &self.names_advice {
+            finding.advice.clone_from(advice);
+            return;
+        }
+
+        if is_wrong_server {
+            finding.advice = "Until then, the proxy does not use this server".to_owned();
+        }
+        // A mere warning means that a quorum works with this configuration.
+        if finding.severity == FindingSeverity::Unsafe {
+            finding.advice = format!("{}. {STARTING_OVER}", finding.advice);
+        }
+    }
+}
+
+/// Returns the names that the servers store, in configuration order. Returns `None` unless they are
+/// exactly the nodes of one cluster, and the configuration lacks one of their names.
+fn stored_names(
+    configured: &[Arc<str>],
+    refusals: &[Option<IdentityError>],
+    observed: &[Option<&ObservedServerState>],
+) -> Option<Vec<Arc<str>>> {
+    let mut names = configured.to_vec();
+    for (name, refusal) in names.iter_mut().zip(refusals) {
+        match refusal {
+            Some(IdentityError::OtherNode { stored, .. }) => name.clone_from(stored),
+            Some(_) => return None,
+            None => {}
+        }
+    }
+
+    let refused = refusals.iter().position(Option::is_some)?;
+    let listed = &observed[refused]?.identity.as_ref()?.record.as_ref()?.nodes;
+    // With all the right names, it is the order of the URLs or a DNS record that is wrong.
+    if listed.len() != names.len() || listed.iter().all(|name| configured.contains(name)) {
+        return None;
+    }
+
+    let unused = Vec::from_iter(listed.iter().filter(|name| !names.contains(name)));
+    match unused[..] {
+        [] => {}
+        // One server that is down or empty must be the remaining node.
+        [remaining] => names.iter_mut().find(|name| !listed.contains(name))?.clone_from(remaining),
+        _ => return None,
+    }
+    Some(names)
+}
+
+fn names_advice(names: &[Arc<str>], group: &str) -> String {
+    let setting = format!("set `names = {names:?}` next to nodes.urls");
+    // Flags configure only the default group.
+    let remedy = if group.is_empty() {
+        format!("pass `--nodes-names {}`, or {setting}", shell_quote(&names.join(",")))
+    } else {
+        format!("{setting} of the group {group}")
+    };
+    format!("If these are the cluster's own servers at other addresses, and not copies, {remedy}")
 }
 
 fn marker(

@@ -6,11 +6,12 @@
 //! A *finding* is one problem that the checks report.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use redlockd_cli::output;
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::membership::preflight::{
-    self, FindingSeverity, PreflightFinding, ServerProbe,
+    self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
 
 use crate::config::{Config, Layers, ProxyConfig};
@@ -33,10 +34,19 @@ use printing::ReportPrinter;
 /// The number of corrections that one URL can need: its scheme, its slots and the policy.
 const MAX_CORRECTIONS: usize = 3;
 
+/// The warnings that can keep a reachable server from voting after a bootstrap.
+const BOOTSTRAP_OBSTACLES: [&str; 5] =
+    ["permission", "writes", "capability", "foreign", "settings"];
+
+/// The remedy for servers that store the settings of an earlier attempt to set them up.
+pub(super) const STARTING_OVER: &str =
+    "If the servers' data is only left from a trial, see docs/troubleshooting.md#starting-over";
+
 /// The result of the preflight checks on all configured servers.
 #[derive(Debug)]
 pub struct Report {
     servers: Vec<ServerProbe>,
+    groups: Vec<GroupAvailability>,
     /// Whether every node group can still grant locks without the servers that failed the checks.
     has_spare_servers: bool,
     /// Report lines that describe the cluster settings and key prefixes stored on each group's
@@ -79,6 +89,7 @@ impl Report {
     pub(super) async fn inspect(config: &ProxyConfig) -> Result<Self, TlsError> {
         let mut all = Self {
             servers: Vec::new(),
+            groups: Vec::new(),
             has_spare_servers: true,
             stored: Vec::new(),
             single_node_notes: Vec::new(),
@@ -165,6 +176,13 @@ impl Report {
         self.has_stopped_group |= group.is_stopped;
         self.correction = group.correction;
 
+        let unreachable = group.servers.iter().filter(|probe| probe.server.is_err());
+        let mut reachable = group.servers.iter().flat_map(|probe| &probe.server);
+        self.groups.push(GroupAvailability {
+            unreachable: unreachable.map(|probe| probe.address.clone()).collect(),
+            has_voter: reachable.any(|server| server.marker == MembershipStatus::Member),
+        });
+
         self.servers.extend(group.servers);
         self.stored.extend(group.notes);
         self.single_node_notes.extend(group.single_node_note);
@@ -239,16 +257,39 @@ pub(super) async fn obstacles(config: &ProxyConfig) -> Vec<PreflightFinding> {
     findings
 }
 
-/// Runs the checks of [`must_be_safe`] before bootstrapping a cluster, and also requires every
-/// configured server to be reachable. Returns informational notes to print.
+/// The result of the checks before a bootstrap.
+pub(super) struct BootstrapReport {
+    /// The lines to print at once, including each finding that can delay the bootstrap.
+    pub notes: Vec<String>,
+    /// The node groups, in configuration order.
+    pub groups: Vec<GroupAvailability>,
+}
+
+/// The facts that decide whether a bootstrap may start a node group.
+#[derive(Debug)]
+pub(super) struct GroupAvailability {
+    /// The addresses of the servers that could not be queried.
+    pub unreachable: Vec<Arc<str>>,
+    /// Whether a node votes, so that the node list is already stored.
+    pub has_voter: bool,
+}
+
+/// Runs the checks of [`must_be_safe`] before bootstrapping a cluster.
 pub(super) async fn must_be_safe_to_bootstrap(
     config: &ProxyConfig,
-) -> Result<Vec<String>, Box<dyn std::error::Error + Send + Sync>> {
-    let Report { findings, single_node_notes: mut notes, has_stopped_group, .. } =
+) -> Result<BootstrapReport, Box<dyn std::error::Error + Send + Sync>> {
+    let Report { findings, single_node_notes: mut notes, has_stopped_group, groups, .. } =
         Report::inspect(config).await?;
     refuse_unsafe(config, &findings, false)?;
     if let Some(finding) = findings.iter().find(|finding| finding.name == "anonymous") {
         return Err(finding.to_string().into());
+    }
+
+    for finding in &findings {
+        let is_unreachable = groups.iter().any(|group| group.unreachable.contains(&finding.node));
+        if is_unreachable || BOOTSTRAP_OBSTACLES.contains(&finding.name) {
+            notes.push(finding.to_string());
+        }
     }
 
     if has_stopped_group {
@@ -258,7 +299,7 @@ pub(super) async fn must_be_safe_to_bootstrap(
                 .to_owned(),
         );
     }
-    Ok(notes)
+    Ok(BootstrapReport { notes, groups })
 }
 
 /// Logs the problems that the preflight checks found, and fails if any is unsafe and not listed in

@@ -70,3 +70,36 @@ fn a_failed_bootstrap_reports_the_groups_that_it_has_enabled() {
     });
     assert!(is_reported);
 }
+
+#[tokio::test]
+async fn each_group_is_left_unchanged_until_its_last_server_responds() {
+    for late_group in [0, 1] {
+        let mut groups = [(); 2].map(|()| Deployment::nodes(3).without_bootstrap());
+        groups[late_group].nodes[2].kill();
+
+        let [file, log] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let config = format!(
+            "nodes.urls = {:?}\n[groups.eu]\nprefixes = ['eu/']\nnodes.urls = {:?}",
+            groups[0].urls(),
+            groups[1].urls()
+        );
+        std::fs::write(&file, config).unwrap();
+
+        let mut command = redlockd();
+        command.args(["bootstrap", "--wait", "1h", "--config"]).arg(file.path()).args(PATIENT);
+        command.stdout(std::process::Stdio::null()).stderr(log.reopen().unwrap());
+        let mut bootstrap = Process::spawn(&mut command);
+        groups[1 - late_group].wait_for_id().await;
+
+        let late = &mut groups[late_group].nodes;
+        assert_contains(&std::fs::read_to_string(&log).unwrap(), &[&late[2].address()]);
+        assert_eq!(late[0].cli(&["EXISTS", "redlockd:member", "redlockd:identity"]), "0");
+
+        late[2].restart();
+        assert!(bootstrap.wait_for_exit().await.success());
+
+        let proxy = Proxy::builder().config_file(file.path()).patient().start().await;
+        granted(&mut proxy.client().await, request_for("eu/a")).await;
+        assert!(groups[1].nodes.iter().any(|node| !node.keys().is_empty()), "eu/ has its route");
+    }
+}

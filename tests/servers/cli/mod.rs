@@ -17,6 +17,7 @@ mod list;
 mod once_per;
 mod reconnects;
 mod run;
+mod setup_mistakes;
 mod terminal;
 mod top;
 mod version_and_man_pages;

@@ -245,6 +245,20 @@ fn unreachable_advice(error: &str) -> &'static str {
     }
 }
 
+/// Corrects the advice for the server at `address`, whose URL already asks for TLS.
+#[doc(hidden)]
+pub fn adapt_to_tls(address: &str, findings: &mut [PreflightFinding]) {
+    for finding in findings.iter_mut().filter(|it| it.name == "unreachable" && *it.node == *address)
+    {
+        if let ProbeFailure::Unreachable = ProbeFailure::decode(&finding.value) {
+            finding.advice =
+                "Start the server, or correct its URL in the proxy's configuration. A port \
+                 without TLS needs redis://, and a Redis Cluster has no database numbers"
+                    .to_owned();
+        }
+    }
+}
+
 /// Returns whether no node of a group has a membership record, as in a new cluster.
 pub fn has_no_records(servers: &[ServerProbe]) -> bool {
     servers
