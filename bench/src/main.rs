@@ -100,6 +100,7 @@ fn main() -> ExitCode {
     let validation = match &mut cli.command {
         Command::Load(args) => {
             args.resolve_addresses();
+            args.skip_unavailable_defaults();
             args.check()
         }
         Command::Suite(args) => args.check(),

@@ -81,6 +81,8 @@ pub mod api {
     pub struct UnlockResponse {}
 }
 
+const DEFAULT_PROGRAM: &str = "etcd";
+
 const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 
 /// The maximum number of times to start etcd. Another process can take a free port before etcd
@@ -97,12 +99,19 @@ const PORT_TAKEN_MESSAGE: &str = "address already in use";
 #[derive(Args, Debug)]
 pub struct EtcdArgs {
     /// Path or name of the etcd server executable
-    #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
+    #[arg(long, value_name = "PROGRAM", default_value = DEFAULT_PROGRAM)]
     etcd: PathBuf,
     /// Store etcd's data below this directory. etcd waits for disk writes, so an in-memory file
     /// system can change its results [default: the system's temporary directory]
     #[arg(long, value_name = "DIRECTORY")]
     etcd_data: Option<PathBuf>,
+}
+
+impl EtcdArgs {
+    /// Returns whether etcd is neither installed nor named with `--etcd`.
+    pub fn is_missing(&self) -> bool {
+        self.etcd == Path::new(DEFAULT_PROGRAM) && version(self).is_none()
+    }
 }
 
 /// A temporary etcd server. The server and its data are removed when this value is dropped or the

@@ -50,6 +50,18 @@ impl NodeState {
     async fn read(location: &NodeLocation) -> Result<Self, Error> {
         let prefix = &location.slot_prefix;
         let mut link = location.connect().await?;
+        let cluster_enabled = link.info("cluster", "cluster_enabled").await.unwrap_or_default();
+        if prefix.is_empty() && cluster_enabled.as_deref() == Some("1") {
+            let address = ServerAddress::parse(&location.url)?;
+            let scheme = if address.is_encrypted() { "rediss" } else { "redis" };
+            let member = address.label();
+            return Err(format!(
+                "{member} is a member of a Redis Cluster; replace --nodes with \
+                 `--cluster {scheme}+cluster://{member}`, with the same credentials"
+            )
+            .into());
+        }
+
         let run_id = link.info("server", "run_id").await?;
         let record = link.get(format!("{prefix}{RECORD_KEY}").as_bytes()).await?;
         let identity = link.get(format!("{prefix}{IDENTITY_KEY}").as_bytes()).await?;

@@ -23,6 +23,7 @@ mod connections;
 #[allow(dead_code)]
 #[path = "../../../tests/support/ports.rs"]
 mod ports;
+mod setup_mistakes;
 mod stand_in;
 mod verdicts;
 

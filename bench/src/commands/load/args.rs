@@ -15,11 +15,13 @@ use crate::commands::verdict::Requirements;
 use crate::driver::arrivals::ArrivalProcess;
 use crate::driver::lock_names::{DEFAULT_NAME_PREFIX, NameDistribution, run_prefix};
 use crate::driver::runner::{RatePlan, RunSettings};
+use crate::output;
 use crate::results::FaultKind;
 use crate::servers::etcd::EtcdArgs;
 use crate::servers::external::ExternalServerArgs;
 use crate::servers::fault::{FaultPlan, FaultTiming};
 use crate::servers::redis_access::RedisAccess;
+use crate::servers::redis_admin::mask_passwords;
 use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT, ServersArgs};
 use crate::stats::saturation::ESTIMATED_SEARCH_WINDOWS;
 use crate::targets::client::LockOptions;
@@ -64,9 +66,9 @@ const MAX_WARM_UP_WITH_DURATION: Duration = Duration::from_secs(1);
 #[command(group(ArgGroup::new("fault").args(["stop_node", "kill_node", "slow_node"])))]
 pub struct LoadArgs {
     /// Measure these lock implementations [default: all except json, bare and set-nx; etcd is
-    /// omitted with a fault, with external servers, or with contended names and no --wait; targets
-    /// that external servers cannot support are omitted; with --cluster: unary, tonic, stream and
-    /// set-nx]
+    /// omitted if it is not installed, with a fault, with external servers, or with contended names
+    /// and no --wait; targets that external servers cannot support are omitted; with --cluster:
+    /// unary, tonic, stream and set-nx]
     #[arg(short, long, value_delimiter = ',', value_name = "TARGETS")]
     pub targets: Vec<BenchTarget>,
     /// Number of concurrent clients; each value in the list is measured separately. With --rate,
@@ -296,6 +298,46 @@ impl LoadArgs {
         }
 
         self.external.split_lists();
+    }
+
+    /// Removes the default targets that cannot run here, and prints a note for each.
+    pub fn skip_unavailable_defaults(&mut self) {
+        if !self.targets.is_empty() {
+            return;
+        }
+
+        for target in self.targets() {
+            let availability = match target {
+                BenchTarget::Etcd if self.etcd.is_missing() => {
+                    Err("it is not on PATH; install it, or pass --etcd".into())
+                }
+                BenchTarget::Direct => direct::check_environment(),
+                _ => Ok(()),
+            };
+            match availability {
+                Ok(()) => self.targets.push(target),
+                Err(why) => output::note(&format!("Skipping {}: {why}.", target.name())),
+            }
+        }
+    }
+
+    /// Returns a sentence that names the servers to be measured.
+    fn describe_servers(&self) -> Result<String, Error> {
+        let proxies = Vec::from_iter(self.external.proxies()?.iter().map(ToString::to_string));
+        let urls = self.external.nodes.iter().map(String::as_str).chain(self.cluster.url());
+        let nodes = Vec::from_iter(urls.map(mask_passwords));
+
+        Ok(if !proxies.is_empty() {
+            format!("Measuring the proxies at {}.", proxies.join(", "))
+        } else if !nodes.is_empty() {
+            format!("Measuring a temporary proxy on {}.", nodes.join(", "))
+        } else if self.external.yes_load.is_empty() {
+            "Measuring temporary servers on this machine.".to_owned()
+        } else {
+            "Measuring temporary servers on this machine, not the hosts in --yes-load.\n\
+             For your own, pass --nodes, --cluster URL or --server. REDLOCKD_NODES_URLS is ignored."
+                .to_owned()
+        })
     }
 
     /// Returns whether every Redis server can be reached with its URL alone, and without TLS.
@@ -583,6 +625,8 @@ impl LoadArgs {
     /// called from the main thread.
     pub fn start(&self) -> Result<BenchServers, Error> {
         completion::check_output_file(self.json.as_deref())?;
+        output::note(&self.describe_servers()?);
+
         if self.is_external() {
             let mut servers =
                 BenchServers::external(&self.servers, &self.external, self.cluster.url())?;

@@ -1,0 +1,60 @@
+//! Checks that a first run with the wrong flags, or without etcd, shows the way forward.
+
+use redlockd::dev::redis_cluster::RedisCluster;
+
+use super::*;
+
+/// Runs a short load test with a `PATH` that lacks etcd, and with `nodes` in the proxy's variable.
+fn load_without_etcd(nodes: &str, flags: &[&str]) -> Output {
+    let programs = tempfile::tempdir().unwrap();
+    let path = std::env::var_os("PATH").unwrap();
+    for name in ["redis-server", "valkey-server", "sh", "rm", "cat", "sleep", "ps"] {
+        let mut candidates = std::env::split_paths(&path).map(|folder| folder.join(name));
+        if let Some(program) = candidates.find(|program| program.exists()) {
+            std::os::unix::fs::symlink(program, programs.path().join(name)).unwrap();
+        }
+    }
+
+    let mut command = Command::new(bench());
+    command.env("PATH", programs.path()).env("REDLOCKD_NODES_URLS", nodes);
+    command.env_remove("REDLOCKD_SERVER");
+    command.args(["load", "--start-nodes", "1", "--warm-up", "0s"]).args(SHORT.split(' '));
+    command.arg("--redlockd").arg(redlockd()).args(flags).args(LONG_TIMEOUT_ARGS);
+    command.output().unwrap()
+}
+
+#[test]
+fn a_default_run_skips_a_missing_etcd_and_names_its_servers() {
+    let own = start_nodes(1);
+    let output = load_without_etcd(&urls(&own.nodes), &["--yes-load", "127.0.0.1"]);
+
+    let notes = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{notes}");
+    for expected in
+        ["Skipping etcd", "Skipping direct", "Measuring temporary servers", "pass --nodes"]
+    {
+        assert!(notes.contains(expected), "{notes}");
+    }
+    assert_eq!(query::<u64>(&own.nodes[0], "DBSIZE"), 0);
+}
+
+#[test]
+fn a_requested_etcd_is_not_skipped() {
+    for flags in [["--targets", "etcd"], ["--etcd", "mistyped"]] {
+        let output = load_without_etcd("", &flags);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("Install etcd"), "{output:?}");
+    }
+}
+
+#[test]
+fn a_cluster_member_in_the_node_list_leads_to_the_cluster_flag() {
+    let cluster = RedisCluster::start(None, 3, 0, |_| Vec::new()).unwrap();
+    bootstrap(&cluster.url(), "");
+
+    let member = cluster.members()[0].url();
+    let error = Load::start(&format!("--nodes {member} {SHORT}")).expect_failure("replace --nodes");
+
+    let flag = error.split('`').nth(1).unwrap();
+    Load::start(&format!("{flag} {SHORT} --targets stream")).expect_success();
+}
