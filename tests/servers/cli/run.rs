@@ -321,6 +321,7 @@ async fn max_hold_and_no_renew_limit_the_run_time() {
             started.elapsed()
         );
         assert_contains(&output.stderr, &["orders/42", "lost", "max_hold"]);
+        assert!(!output.stderr.contains("raise --ttl"), "{}", output.stderr);
         cluster.wait_for_no_keys().await;
     }
 }
@@ -343,14 +344,14 @@ async fn killing_run_kills_the_command() {
 
 /// `kill -9 %1` in a shell signals the whole process group of `run`.
 #[tokio::test]
-async fn killing_the_group_of_run_kills_the_command_on_the_portable_path() {
+async fn killing_the_group_of_run_kills_the_command_and_its_children() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("pid");
 
     let script = ["sh", "-c", "sleep 600 & echo $$ $! > $0; wait", file.to_str().unwrap()];
     let mut command = run_command(&[&deployment.proxy], &[], &script);
-    let run = Process::spawn(command.env("TEST_PORTABLE_PLATFORM", "1").process_group(0));
+    let run = Process::spawn(command.process_group(0));
     let pids = wait_for_line(&file).await;
 
     killpg(Pid::from_raw(run.id().cast_signed()), Signal::SIGKILL).unwrap();
@@ -358,6 +359,38 @@ async fn killing_the_group_of_run_kills_the_command_on_the_portable_path() {
     for pid in pids.split(' ') {
         wait_for_process_exit(pid).await;
     }
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn run_needs_no_shell_on_linux() {
+    let without_shell = || {
+        let script = r#"mount --bind /dev/null /bin/sh && exec "$@""#;
+        let mut unshare = Command::new("unshare");
+        unshare.args(["-rm", "sh", "-c", script, "x"]).env_remove("TEST_PORTABLE_PLATFORM");
+        unshare
+    };
+    if !without_shell().arg("true").output().is_ok_and(|output| output.status.success()) {
+        return println!("this machine does not allow a mount namespace");
+    }
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let run = run_command(&[&deployment.proxy], &[], &["echo", "ran"]);
+
+    let output: CommandOutput =
+        without_shell().arg(PROGRAM).args(run.get_args()).output().unwrap().into();
+
+    super::assert_succeeded(&output);
+    assert_eq!(output.stdout, "ran\n");
+}
+
+#[tokio::test]
+async fn a_lease_that_an_outage_ends_recommends_a_longer_ttl() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let script = format!("kill -KILL {}; exec sleep 600", deployment.proxy.process.id());
+
+    let output = run_job(&deployment.proxy, &["--ttl", "4s"], &["sh", "-c", &script]);
+
+    assert_failed(&output, TEMPORARY, &["the command was terminated", "raise --ttl"]);
 }
 
 #[tokio::test]

@@ -5,22 +5,23 @@
 //! | List processes | `/proc` | `ps` |
 //! | Find the processes of a command | Descendants of a subreaper | Its process group |
 //! | Kill a child when its parent dies | The parent-death signal | A [`Watchdog`] |
+//! | Kill the child's process group too | A [`Watchdog`], if there is a shell | A [`Watchdog`] |
 
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 
-use nix::libc;
-use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpid, getppid};
 
 mod process_tree;
 mod processes;
+mod signal_actions;
 mod watchdog;
 
 pub(crate) use process_tree::ProcessTree;
 pub use processes::is_running;
 pub(crate) use processes::{ProcessInfo, is_ancestor, parent_of};
+pub(crate) use signal_actions::{is_ignored, remove_handler, send_unhandled};
 use watchdog::KillScope;
 pub use watchdog::Watchdog;
 
@@ -54,7 +55,7 @@ pub fn spawn_dependent(command: &mut Command) -> io::Result<(Child, Option<Watch
 /// Makes Linux kill this process when `parent` dies. Fails if that has already happened.
 pub(crate) fn set_parent_death_signal(parent: Pid) -> io::Result<()> {
     #[cfg(target_os = "linux")]
-    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+    nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
 
     if getppid() == parent { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
 }
@@ -64,16 +65,4 @@ pub(crate) fn own_program() -> io::Result<Command> {
     // Unlike the path, the link survives an upgrade or removal of the executable.
     let path = if is_portable() { std::env::current_exe()? } else { "/proc/self/exe".into() };
     Ok(Command::new(path))
-}
-
-/// Returns whether this process ignores `signal`.
-pub(crate) fn is_ignored(signal: Signal) -> bool {
-    // SAFETY: all zeros are a valid `sigaction`. Without a new action, the call only writes the
-    // current one to it.
-    #[allow(unsafe_code)]
-    unsafe {
-        let mut action: libc::sigaction = std::mem::zeroed();
-        let result = libc::sigaction(signal as i32, std::ptr::null(), &raw mut action);
-        result == 0 && action.sa_sigaction == libc::SIG_IGN
-    }
 }

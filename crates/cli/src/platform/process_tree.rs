@@ -3,20 +3,25 @@
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpid};
+use redlock_types::clock;
 
 use super::is_portable;
 use super::processes::{ProcessInfo, descendants, group_members};
 use super::watchdog::{KillScope, Watchdog};
+
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A command and the processes that it has started.
 pub(crate) struct ProcessTree {
     /// PID of the command, which leads its own process group.
     pub leader: Pid,
     tracking: Tracking,
+    _watchdog: Option<Watchdog>,
 }
 
 enum Tracking {
@@ -26,15 +31,21 @@ enum Tracking {
         preexisting: Vec<Pid>,
     },
     /// Only the command's process group is known. Listing it is slow, so signals are sent first.
-    Group { is_killed: bool, _watchdog: Watchdog },
+    Group { is_killed: bool },
 }
 
 impl ProcessTree {
     /// Spawns `command` in a new process group.
     pub(crate) fn spawn(command: &mut Command) -> io::Result<Self> {
+        let watchdog = match Watchdog::attach(command, KillScope::Group) {
+            Ok(watchdog) => Some(watchdog),
+            Err(error) if is_portable() => return Err(error),
+            // A container may have no shell. The parent-death signal still kills the leader.
+            Err(_) => None,
+        };
+
         let tracking = if is_portable() {
-            let watchdog = Watchdog::attach(command, KillScope::Group)?;
-            Tracking::Group { is_killed: false, _watchdog: watchdog }
+            Tracking::Group { is_killed: false }
         } else {
             // If this fails, only processes that leave the process group can escape.
             #[cfg(target_os = "linux")]
@@ -45,7 +56,7 @@ impl ProcessTree {
         };
 
         let child = command.process_group(0).spawn()?;
-        Ok(Self { leader: Pid::from_raw(child.id().cast_signed()), tracking })
+        Ok(Self { leader: Pid::from_raw(child.id().cast_signed()), tracking, _watchdog: watchdog })
     }
 
     /// Returns the running processes.
@@ -62,10 +73,8 @@ impl ProcessTree {
         match self.tracking {
             Tracking::Subreaper { .. } => has_children && !self.members().is_empty(),
             // This also counts zombies until init reaps them, but cannot delay SIGKILL.
-            Tracking::Group { is_killed: false, .. } => {
-                killpg(self.leader, None) != Err(Errno::ESRCH)
-            }
-            Tracking::Group { is_killed: true, .. } => !self.members().is_empty(),
+            Tracking::Group { is_killed: false } => killpg(self.leader, None) != Err(Errno::ESRCH),
+            Tracking::Group { is_killed: true } => !self.members().is_empty(),
         }
     }
 
@@ -91,9 +100,23 @@ impl ProcessTree {
         signal_each(members, &signals)
     }
 
+    /// Waits up to `timeout` for the command's process group to obey a stop signal, and then sends
+    /// it SIGSTOP.
+    ///
+    /// Editors and password prompts handle such a signal: they restore the terminal, and then stop
+    /// themselves. If that were interrupted, they would stop after the group has been resumed.
+    pub(crate) fn finish_stopping(&self, timeout: Duration) {
+        let deadline = clock::now() + timeout;
+        let has_stopped = || group_members(self.leader).iter().all(|process| process.is_stopped);
+        while clock::now() < deadline && !has_stopped() {
+            std::thread::sleep(STOP_POLL_INTERVAL);
+        }
+        let _ = killpg(self.leader, Signal::SIGSTOP);
+    }
+
     /// Sends SIGKILL to all processes. Returns those that the current user may not signal.
     pub(crate) fn kill(&mut self) -> Vec<ProcessInfo> {
-        if let Tracking::Group { is_killed, .. } = &mut self.tracking {
+        if let Tracking::Group { is_killed } = &mut self.tracking {
             *is_killed = true;
             let _ = killpg(self.leader, Signal::SIGKILL);
             return self.forbidden_in_group();

@@ -21,6 +21,7 @@ pub(crate) struct ProcessInfo {
     pub group: Pid,
     /// Executable name (the `comm` field).
     pub program: String,
+    pub is_stopped: bool,
 }
 
 impl fmt::Display for ProcessInfo {
@@ -39,12 +40,14 @@ impl ProcessInfo {
         let (program, rest) = rest.rsplit_once(") ")?;
 
         let mut fields = rest.split(' ');
-        let has_ended = matches!(fields.next()?, "Z" | "X");
+        let state = fields.next()?;
+        let has_ended = matches!(state, "Z" | "X");
+        let is_stopped = state == "T";
         let parent = Pid::from_raw(fields.next()?.parse().ok()?);
         let group = Pid::from_raw(fields.next()?.parse().ok()?);
         let pid = Pid::from_raw(pid.parse().ok()?);
 
-        Some((Self { pid, parent, group, program: program.to_owned() }, has_ended))
+        Some((Self { pid, parent, group, program: program.to_owned(), is_stopped }, has_ended))
     }
 
     /// Parses a line of `ps` with the [`PS_COLUMNS`], like [`Self::parse_stat`].
@@ -53,10 +56,12 @@ impl ProcessInfo {
         let pid = Pid::from_raw(fields.next()?.parse().ok()?);
         let parent = Pid::from_raw(fields.next()?.parse().ok()?);
         let group = Pid::from_raw(fields.next()?.parse().ok()?);
-        let has_ended = fields.next()?.starts_with(['Z', 'X']);
+        let state = fields.next()?;
+        let has_ended = state.starts_with(['Z', 'X']);
+        let is_stopped = state.starts_with('T');
         let program = Vec::from_iter(fields).join(" ");
 
-        Some((Self { pid, parent, group, program }, has_ended))
+        Some((Self { pid, parent, group, program, is_stopped }, has_ended))
     }
 }
 

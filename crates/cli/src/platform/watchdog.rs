@@ -1,4 +1,4 @@
-//! Kills a child process when this process dies, on systems without a parent-death signal.
+//! Kills a child process, or its process group, when this process dies.
 
 use std::io::{self, Cursor, PipeWriter, Write};
 use std::os::unix::process::CommandExt;

@@ -207,6 +207,11 @@ impl RunArgs {
         self.at_most_every.is_some() || self.calendar.once_per.is_some()
     }
 
+    /// Returns how long `--max-hold` and `--no-renew` let the lease last, or `None` without them.
+    fn hold_limit(&self) -> Option<Duration> {
+        self.max_hold.into_iter().chain(self.no_renew.then_some(self.ttl)).min()
+    }
+
     fn lock_wait(&self) -> Duration {
         // Waiting for an `--at-most-every` period to end would just run the command again. With
         // `--once-per`, each attempt from cron would add another waiter behind a long run.
@@ -273,6 +278,8 @@ impl TerminationPolicy {
 }
 
 /// Acquires the lock, runs the command under it, and returns the exit code for `redlockd`.
+///
+/// After Ctrl-C on a terminal, releases the lock and then ends this process with SIGINT.
 pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
     let termination = TerminationPolicy::from_args(&args)?;
     let periodic = PeriodicJob::from_args(&args)?;
@@ -285,7 +292,18 @@ pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
 
     let mut signals = Signals::listen()
         .map_err(|error| internal_error("cannot install signal handlers", &error))?;
-    if let Some(job) = &periodic
+    let code = connect_and_run(&args, periodic.as_ref(), termination, &mut signals).await?;
+    signals.interrupt_caller(code);
+    Ok(code)
+}
+
+async fn connect_and_run(
+    args: &RunArgs,
+    periodic: Option<&PeriodicJob<'_>>,
+    termination: TerminationPolicy,
+    signals: &mut Signals,
+) -> Result<ExitCode, CliError> {
+    if let Some(job) = periodic
         && let Err(signal) = signals.interrupt(job.wait_for_start()).await
     {
         return Ok(killed_by(signal));
@@ -303,16 +321,15 @@ pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
         Err(signal) => return Ok(killed_by(signal)),
     };
 
-    let periodic = periodic.as_ref();
-    let code =
-        match signals.interrupt(acquire(&client, &args, periodic, termination, started)).await {
-            Ok(Ok(Some(lease))) => {
-                run_under(lease, &client, &args, periodic, termination, &mut signals).await
-            }
-            Ok(Ok(None)) => Ok(ExitCode(args.conflict_exit_code)),
-            Ok(Err(error)) => Err(error),
-            Err(signal) => Ok(killed_by(signal)),
-        };
+    let code = match signals.interrupt(acquire(&client, args, periodic, termination, started)).await
+    {
+        Ok(Ok(Some(lease))) => {
+            run_under(lease, &client, args, periodic, termination, signals).await
+        }
+        Ok(Ok(None)) => Ok(ExitCode(args.conflict_exit_code)),
+        Ok(Err(error)) => Err(error),
+        Err(signal) => Ok(killed_by(signal)),
+    };
 
     signals.clean_up(client.shutdown()).await;
     code
@@ -464,10 +481,8 @@ fn request(client: &Client, args: &RunArgs, termination: TerminationPolicy) -> L
         request = request.best_effort_token();
     }
 
-    match args.max_hold {
-        Some(max_hold) if args.no_renew => request.max_hold(max_hold.min(args.ttl)),
-        Some(max_hold) => request.max_hold(max_hold),
-        None if args.no_renew => request.max_hold(args.ttl),
+    match args.hold_limit() {
+        Some(limit) => request.max_hold(limit),
         None => request,
     }
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{getpgrp, getpid, tcgetpgrp};
-use redlock_client::Lease;
+use nix::unistd::getpid;
+use redlock_client::{Lease, LossReason};
 use redlock_types::clock;
 use redlock_types::text;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::Instant;
 
 use super::nested_invocation::{enclosing_lock_ids, mode};
-use super::signals::{Signals, TERMINATION_SIGNALS, suspend_ourselves};
-use super::terminal::{ForegroundTerminal, has_job_control};
+use super::signals::{OWN_GROUP, Signals, TERMINATION_SIGNALS, suspend_ourselves};
+use super::terminal::{Terminal, has_job_control};
 use super::{RunArgs, TerminationPolicy, internal_error, killed_by, until};
 use crate::output;
 use crate::platform::{self, ProcessInfo, ProcessTree};
@@ -28,6 +28,9 @@ use crate::{CliError, ExitCode};
 /// SIGCHLD also triggers a check.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 
+/// How long the command may handle a stop signal before it receives SIGSTOP.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum number of leftover processes that a message names.
 const MAX_LEFTOVERS_SHOWN: usize = 5;
 
@@ -36,8 +39,8 @@ const MAX_LEFTOVERS_SHOWN: usize = 5;
 pub(super) struct CommandExit {
     /// The command's exit code, or 75 if the lease was lost.
     pub(super) code: ExitCode,
-    /// The termination signal that was forwarded to the command, if any. The command may then have
-    /// left its work unfinished, whatever its exit code.
+    /// The termination signal that was forwarded to the command, or with which the terminal killed
+    /// it. The command may then have left its work unfinished, whatever its exit code.
     pub(super) interrupted_by: Option<Signal>,
 }
 
@@ -49,7 +52,12 @@ pub(super) struct SupervisedCommand {
     tree: ProcessTree,
     /// Exit code of the command, or `None` while it is running.
     code: Option<ExitCode>,
-    terminal: Option<ForegroundTerminal>,
+    /// The signal that killed the command, if the terminal may have sent it.
+    killed_by_terminal: Option<Signal>,
+    terminal: Terminal,
+    terminal_signals: Signals,
+    /// The time from which a hold limit, and no longer the TTL, decides when the lease ends.
+    limited_from: Option<Instant>,
     /// Whether the user has already been warned that `redlockd run` lacks permission to signal some
     /// child processes.
     has_warned: bool,
@@ -69,26 +77,28 @@ impl SupervisedCommand {
             .args(["run-child", &getpid().to_string(), "--"])
             .args(&args.command);
         set_environment(&mut command, args, lease, period);
+
+        let mut terminal = Terminal::open();
+        let terminal_signals = Signals::listen_to_terminal(&terminal)
+            .map_err(|error| internal_error("cannot install signal handlers", &error))?;
+        if Terminal::hands_over_early() {
+            terminal.hand_over_at_spawn(&mut command);
+        }
         let tree = ProcessTree::spawn(&mut command).map_err(|error| {
             internal_error("failed to spawn a child process for the command", &error)
         })?;
 
-        let name = lease.name().to_owned();
-        let job = Self {
-            name,
+        let renewable_for = args.hold_limit().map(|limit| limit.saturating_sub(args.ttl));
+        Ok(Self {
+            name: lease.name().to_owned(),
             tree,
             code: None,
-            terminal: ForegroundTerminal::detect(),
+            killed_by_terminal: None,
+            terminal,
+            terminal_signals,
+            limited_from: renewable_for.and_then(|time| clock::now().checked_add(time)),
             has_warned: false,
-        };
-
-        if let Some(terminal) = &job.terminal {
-            terminal.set_foreground(job.tree.leader);
-            // The command may have been stopped for using the terminal before it was in the
-            // foreground.
-            job.forward_signal(Signal::SIGCONT);
-        }
-        Ok(job)
+        })
     }
 
     /// Sends a signal to the command's process group, as a shell would.
@@ -175,7 +185,10 @@ impl SupervisedCommand {
                 }
                 // A service manager signals the command too, so its exit may be pending as well.
                 signal = signals.next() => match signal {
-                    Signal::SIGTSTP => self.suspend(lease),
+                    Signal::SIGTSTP => {
+                        self.forward_signal(signal);
+                        self.suspend(lease, suspend_ourselves);
+                    }
                     signal => {
                         self.forward_received_signal(signal);
                         if TERMINATION_SIGNALS.contains(&signal) {
@@ -183,8 +196,21 @@ impl SupervisedCommand {
                         }
                     }
                 },
+                signal = self.terminal_signals.next() => match signal {
+                    Signal::SIGWINCH => self.forward_signal(signal),
+                    signal => self.suspend_with_own_group(lease, signal),
+                },
                 _ = changes.recv() => drop(self.reap(lease)?),
             }
+        }
+
+        // With a SIGTTOU handler, a message from the background would spin under `stty tostop`.
+        self.terminal_signals.stop_listening();
+
+        let has_signalled = interrupted_by.is_some() || why.is_some();
+        if !has_signalled {
+            interrupted_by = self.killed_by_terminal;
+            signals.missed_by_caller = self.killed_by_terminal;
         }
 
         // After a lost lease, listing the processes would only delay SIGKILL.
@@ -199,7 +225,13 @@ impl SupervisedCommand {
             } else {
                 "the command was terminated"
             };
-            output::note(format_args!("{}: {lost}; {end}", text::name(&self.name)));
+            let is_limited = self.limited_from.is_some_and(|from| from <= clock::now());
+            let remedy = if lost.reason == LossReason::NotRenewed && !is_limited {
+                "; raise --ttl to outlast a longer outage or pause"
+            } else {
+                ""
+            };
+            output::note(format_args!("{}: {lost}; {end}{remedy}", text::name(&self.name)));
         } else if !leftovers.is_empty() {
             self.report_leftovers(&leftovers, left);
         }
@@ -293,17 +325,21 @@ impl SupervisedCommand {
                     self.code = Some(ExitCode(u8::try_from(code).unwrap_or(u8::MAX)));
                 }
                 Ok(WaitStatus::Signaled(pid, signal, _)) if pid == self.tree.leader => {
-                    self.code = Some(killed_by(signal))
-                }
-                Ok(WaitStatus::Stopped(pid, _))
-                    if pid == self.tree.leader && self.terminal.is_some() =>
-                {
-                    self.suspend(lease)
+                    self.code = Some(killed_by(signal));
+                    self.killed_by_terminal = self.terminal.may_have_sent(signal).then_some(signal);
                 }
                 Ok(WaitStatus::Stopped(pid, why @ (Signal::SIGTTIN | Signal::SIGTTOU)))
                     if pid == self.tree.leader =>
                 {
                     self.wait_for_terminal(lease, why);
+                }
+                // Ctrl-Z has reached only the command, but the shell waits for the caller to stop.
+                Ok(WaitStatus::Stopped(pid, _))
+                    if pid == self.tree.leader
+                        && self.terminal.is_handed_over()
+                        && lease.is_valid() =>
+                {
+                    self.suspend(lease, || platform::send_unhandled(OWN_GROUP, Signal::SIGTSTP));
                 }
                 Ok(WaitStatus::StillAlive) => break true,
                 // An orphan that was reparented to this process, or an interrupted call.
@@ -318,8 +354,8 @@ impl SupervisedCommand {
             }
         };
 
-        if let Some(terminal) = self.terminal.take_if(|_| self.code.is_some()) {
-            terminal.set_foreground(getpgrp());
+        if self.code.is_some() {
+            self.terminal.take_back();
         }
         Ok(if self.code.is_some() { self.tree.has_leftovers(has_children) } else { has_children })
     }
@@ -332,7 +368,9 @@ impl SupervisedCommand {
     /// control, the command is killed, because it would otherwise hold the lock forever while
     /// waiting for the terminal.
     fn wait_for_terminal(&mut self, lease: &Lease, why: Signal) {
-        if !ForegroundTerminal::is_foreground() {
+        self.finish_stopping(lease);
+
+        if !self.terminal.is_foreground() {
             if !has_job_control() {
                 let name = text::name(&self.name);
                 output::note(format_args!(
@@ -342,37 +380,48 @@ impl SupervisedCommand {
                 return self.kill();
             }
 
-            self.forward_signal(Signal::SIGSTOP);
-            // Signalling our own process group cannot fail.
-            let _ = killpg(getpgrp(), why);
+            self.terminal.leave_to_shell();
+            platform::send_unhandled(OWN_GROUP, why);
         }
 
-        if ForegroundTerminal::is_foreground() {
-            self.terminal.insert(ForegroundTerminal).set_foreground(self.tree.leader);
-        }
-        if lease.is_valid() {
-            self.forward_signal(Signal::SIGCONT);
-        }
+        self.terminal.hand_over(self.tree.leader);
+        self.resume(lease);
     }
 
-    /// Suspends both the user's command and this process, as on Ctrl-Z.
-    ///
-    /// When this process is resumed, it resumes the command only if the lease is still valid.
-    fn suspend(&self, lease: &Lease) {
-        self.forward_signal(Signal::SIGSTOP);
-        if let Some(terminal) = &self.terminal {
-            terminal.set_foreground(getpgrp());
-        }
+    /// Suspends the command, which has received a stop signal, until `stop_run` returns.
+    fn suspend(&mut self, lease: &Lease, stop_run: impl FnOnce()) {
+        self.finish_stopping(lease);
+        self.terminal.take_back();
 
-        suspend_ourselves();
+        stop_run();
 
-        if let Some(terminal) = &self.terminal
-            && tcgetpgrp(std::io::stdin()) == Ok(getpgrp())
-        {
-            terminal.set_foreground(self.tree.leader);
+        if Terminal::hands_over_early() {
+            self.terminal.hand_over(self.tree.leader);
         }
-        // If the lease has expired, the command stays stopped and the supervision loop kills it
-        // next.
+        self.resume(lease);
+    }
+
+    /// Suspends the command and this process, because another process of this group, such as a
+    /// pager, needs the terminal. The command must not continue while nothing renews its lease.
+    fn suspend_with_own_group(&mut self, lease: &Lease, why: Signal) {
+        self.forward_signal(Signal::SIGTSTP);
+        self.finish_stopping(lease);
+        self.terminal.leave_to_shell();
+
+        // The shell may have resumed the group meanwhile.
+        if !self.terminal.is_foreground() {
+            platform::send_unhandled(getpid(), why);
+        }
+        self.resume(lease);
+    }
+
+    fn finish_stopping(&self, lease: &Lease) {
+        // The wait blocks the renewals, so it may use only a part of the lease.
+        self.tree.finish_stopping(STOP_TIMEOUT.min(lease.valid_for() / 4));
+    }
+
+    /// Resumes the command if its lease is still valid. Otherwise the supervision loop ends it next.
+    fn resume(&self, lease: &Lease) {
         if lease.is_valid() {
             self.forward_signal(Signal::SIGCONT);
         }
@@ -417,9 +466,6 @@ impl Drop for SupervisedCommand {
     fn drop(&mut self) {
         if self.code.is_none() {
             self.kill();
-        }
-        if let Some(terminal) = &self.terminal {
-            terminal.set_foreground(getpgrp());
         }
     }
 }

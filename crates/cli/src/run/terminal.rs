@@ -1,40 +1,132 @@
 //! Job control for `redlockd run`: switches the terminal's foreground process group between
 //! `redlockd` and the user's command.
 
-use std::io::{IsTerminal, stdin, stdout};
+use std::fs::File;
+use std::io::{IsTerminal, stderr, stdin, stdout};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 
+use nix::libc::O_NONBLOCK;
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Pid, getpgid, getpgrp, getppid, getsid, tcgetpgrp, tcsetpgrp};
 
 use crate::platform::parent_of;
 
-/// A handle for moving the user's command into the terminal's foreground and back.
+/// The controlling terminal, which `run` hands over to the user's command and takes back on drop.
 ///
 /// The command has its own process group, so it can read from the terminal only while that group is
-/// in the foreground.
-///
-/// The handle is used only if both stdin and stdout are the terminal. Otherwise `redlockd run`
-/// might be in a pipeline, whose other commands also need the terminal.
-pub(super) struct ForegroundTerminal;
+/// in the foreground. The terminal's signals then reach neither `run` nor its caller.
+pub(super) struct Terminal {
+    /// `None` if this process has no controlling terminal.
+    device: Option<OwnedFd>,
+    is_handed_over: bool,
+}
 
-impl ForegroundTerminal {
-    pub(super) fn detect() -> Option<Self> {
-        if stdout().is_terminal() && Self::is_foreground() { Some(Self) } else { None }
+impl Terminal {
+    pub(super) fn open() -> Self {
+        // Without the flag, opening a serial line can wait for its carrier.
+        let device = match File::options().read(true).custom_flags(O_NONBLOCK).open("/dev/tty") {
+            Ok(file) => Some(file.into()),
+            // A chroot may lack that file.
+            Err(_) if tcgetpgrp(stdin()).is_ok() => stdin().as_fd().try_clone_to_owned().ok(),
+            Err(_) => None,
+        };
+        Self { device, is_handed_over: false }
     }
 
-    /// Returns whether stdin is a terminal and this process group is in its foreground.
-    pub(super) fn is_foreground() -> bool {
-        stdin().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp())
+    fn foreground(&self) -> Option<Pid> {
+        tcgetpgrp(self.device.as_ref()?).ok()
     }
 
-    pub(super) fn set_foreground(&self, group: Pid) {
-        // Block SIGTTOU, which would stop a background process that calls `tcsetpgrp`.
-        let tty_output = SigSet::from(Signal::SIGTTOU);
-        let _ = tty_output.thread_block();
-        // This fails only if the terminal is gone, in which case nothing needs it.
-        let _ = tcsetpgrp(stdin(), group);
-        let _ = tty_output.thread_unblock();
+    /// Returns whether there is a terminal, and it has not hung up.
+    pub(super) fn is_connected(&self) -> bool {
+        self.foreground().is_some()
     }
+
+    /// Returns whether the process group of `run` is in the foreground.
+    pub(super) fn is_foreground(&self) -> bool {
+        self.foreground() == Some(getpgrp())
+    }
+
+    pub(super) fn is_handed_over(&self) -> bool {
+        self.is_handed_over
+    }
+
+    /// Returns whether the command gets the terminal before it tries to use it.
+    ///
+    /// With a redirected stream, `run` might be in a pipeline whose other commands need it.
+    pub(super) fn hands_over_early() -> bool {
+        stdout().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp())
+    }
+
+    /// Makes `command` start in the foreground. Standard input must be the terminal.
+    pub(super) fn hand_over_at_spawn(&mut self, command: &mut Command) {
+        let input = stdin();
+        // SAFETY: the closure runs between fork and exec. It neither allocates nor takes a lock.
+        #[allow(unsafe_code)]
+        unsafe {
+            command.pre_exec(move || {
+                set_foreground(&input, getpgrp());
+                Ok(())
+            });
+        }
+        self.is_handed_over = true;
+    }
+
+    /// Moves `group` into the foreground, unless `run` is in the background.
+    pub(super) fn hand_over(&mut self, group: Pid) {
+        if let Some(device) = &self.device
+            && self.is_foreground()
+        {
+            set_foreground(device, group);
+            self.is_handed_over = true;
+        }
+    }
+
+    pub(super) fn take_back(&mut self) {
+        if let Some(device) = &self.device
+            && self.is_handed_over
+        {
+            set_foreground(device, getpgrp());
+            self.is_handed_over = false;
+        }
+    }
+
+    /// Ends the handover without changing the foreground, which the shell may already have taken.
+    pub(super) fn leave_to_shell(&mut self) {
+        self.is_handed_over = false;
+    }
+
+    /// Returns whether the terminal may have sent `signal` to the command in place of `run`.
+    pub(super) fn may_have_sent(&self, signal: Signal) -> bool {
+        match signal {
+            Signal::SIGINT | Signal::SIGQUIT => self.is_handed_over,
+            Signal::SIGHUP => self.is_handed_over && !self.is_connected(),
+            _ => false,
+        }
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        self.take_back();
+    }
+}
+
+fn set_foreground(device: impl AsFd, group: Pid) {
+    // Block SIGTTOU, which would stop a background process that calls `tcsetpgrp`.
+    let tty_output = SigSet::from(Signal::SIGTTOU);
+    let _ = tty_output.thread_block();
+    // This fails only if the terminal is gone, in which case nothing needs it.
+    let _ = tcsetpgrp(device, group);
+    let _ = tty_output.thread_unblock();
+}
+
+/// Returns whether any standard stream is a terminal.
+pub(super) fn is_interactive() -> bool {
+    stdin().is_terminal() || stdout().is_terminal() || stderr().is_terminal()
 }
 
 /// Returns whether a shell can resume this process group after it stops.

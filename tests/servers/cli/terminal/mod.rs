@@ -1,14 +1,19 @@
 //! Tests `redlockd run` under shell job control. A command that cannot get the terminal must not
 //! hold its lock forever.
 
+// The comparison needs `flock` and `/proc`.
+#[cfg(target_os = "linux")]
+mod like_flock;
+#[cfg(target_os = "linux")]
+mod session;
+
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::pty::openpty;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use redlockd::proto::AcquireRequest;
 
 use super::run::{run_command, wait_for_line};
@@ -21,7 +26,7 @@ const READER: &str = r#"echo $$ > "$1.pid"; read line && echo "$line" > "$1""#;
 
 /// A bash process on its own pseudo-terminal that runs `READER` under a lock.
 struct PtyShell {
-    _process: Process,
+    process: Process,
     keyboard: File,
     directory: tempfile::TempDir,
 }
@@ -44,7 +49,7 @@ impl PtyShell {
         let terminal = openpty(None, None).unwrap();
         let [input, output, errors] = [(); 3].map(|()| terminal.slave.try_clone().unwrap());
         shell.stdin(input).stdout(output).stderr(errors);
-        Self { _process: Process::spawn(&mut shell), keyboard: terminal.master.into(), directory }
+        Self { process: Process::spawn(&mut shell), keyboard: terminal.master.into(), directory }
     }
 
     fn marker_path(&self, name: &str) -> PathBuf {
@@ -106,11 +111,12 @@ async fn background_job_stops_on_read_and_resumes_in_the_foreground() {
 async fn ctrl_c_ends_the_command_and_releases_the_lock() {
     let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let mut shell =
-        PtyShell::start(&proxy, &["--ttl", "240s"], r#""$@"; echo $? > "$MARKERS/end""#);
+        PtyShell::start(&proxy, &["--ttl", "240s"], r#"set +m; "$@"; echo $? > "$MARKERS/end""#);
 
     shell.type_in_command(b"\x03").await;
 
-    assert_eq!(shell.exit_code("end").await, 128 + Signal::SIGINT as i32);
+    shell.process.wait_for_exit().await;
+    assert!(!shell.marker_path("end").exists(), "the script continued");
     cluster.wait_for_no_keys().await;
 }
 
@@ -120,13 +126,8 @@ async fn ctrl_z_suspends_the_command_until_fg() {
     let in_foreground = BACKGROUND.replace(" &\nwait %1", "");
     let mut shell = PtyShell::start(&deployment.proxy, &["--ttl", "240s"], &in_foreground);
 
-    // `run` sends SIGCONT after it has handed over the terminal, which can undo an early Ctrl-Z.
     let pid = shell.type_in_command(b"\x1a").await;
-    until("the job to stop", || async {
-        kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTSTP).unwrap();
-        shell.marker_path("stopped").exists().then_some(())
-    })
-    .await;
+    assert_eq!(shell.exit_code("stopped").await, 128 + Signal::SIGTSTP as i32);
     assert!(process_state(pid).starts_with('T'));
     contended(&mut deployment.proxy.client().await, request_for("orders/42")).await;
 

@@ -1,0 +1,46 @@
+//! Reads and changes what a signal does to this process.
+
+use nix::libc;
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, kill, sigaction};
+use nix::unistd::Pid;
+
+/// Returns whether this process ignores `signal`.
+pub(crate) fn is_ignored(signal: Signal) -> bool {
+    // SAFETY: all zeros are a valid `sigaction`. Without a new action, the call only writes the
+    // current one to it.
+    #[allow(unsafe_code)]
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        let result = libc::sigaction(signal as i32, std::ptr::null(), &raw mut action);
+        result == 0 && action.sa_sigaction == libc::SIG_IGN
+    }
+}
+
+/// Gives `signal` its default action, unless it is ignored. Returns the action that it replaced.
+pub(crate) fn remove_handler(signal: Signal) -> Option<SigAction> {
+    if is_ignored(signal) {
+        return None;
+    }
+
+    let default = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
+    // SAFETY: the default action runs no code in this process.
+    #[allow(unsafe_code)]
+    unsafe {
+        sigaction(signal, &default).ok()
+    }
+}
+
+/// Sends `signal` to `target`, which includes this process, and bypasses this process's handler.
+///
+/// After a stop signal, returns when this process is resumed.
+pub(crate) fn send_unhandled(target: Pid, signal: Signal) {
+    let handler = remove_handler(signal);
+    // A process may always signal itself.
+    let _ = kill(target, signal);
+
+    if let Some(handler) = handler {
+        // SAFETY: this restores the action that was installed before.
+        #[allow(unsafe_code)]
+        let _ = unsafe { sigaction(signal, &handler) };
+    }
+}
