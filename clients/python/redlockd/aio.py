@@ -347,7 +347,7 @@ class Client(BaseClient):
 
         Each lease that is still held first gets its loss signal, which cancels its block. It is
         released when its holder releases it, or after its `notice` time. A lease in its
-        `at_most_every` period stays until its holder releases it. The call waits up to 10 s for
+        `at_most_every` period stays until its holder releases it. The call waits up to 7 s for
         that, unless the work runs in the calling task or has started it.
         """
         callers = (current_task(), _enclosing_worker.get())

@@ -304,7 +304,7 @@ class Client(BaseClient):
         Each lease that is still held first gets its loss signal. It is released when its holder
         releases it, or after its `notice` time. A lease in its `at_most_every` period
         stays until its holder releases it, because the result of the work decides about the period.
-        The call waits up to 10 s for that, unless the work runs on the calling thread.
+        The call waits up to 7 s for that, unless the work runs on the calling thread.
         """
         if engine := self._begin_close():
             engine.close().future.result()

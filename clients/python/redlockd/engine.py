@@ -35,8 +35,9 @@ _CHECK_INTERVAL = 0.25
 # Seconds for which closing waits for abandon requests, and for releases.
 _ABANDON_TIMEOUT, _RELEASE_TIMEOUT = 2.0, 5.0
 
-# Seconds for which closing waits for work in its `at_most_every` period.
-_WORK_TIMEOUT = 10.0
+# Seconds from the start of closing until it stops waiting for work in its `at_most_every` period.
+# The exit hook must still end that period before Docker sends SIGKILL, 10 s after SIGTERM.
+_WORK_TIMEOUT = 7.0
 
 
 class Engine:
@@ -72,6 +73,7 @@ class Engine:
         self._requests: set[Task[Any]] = set()
         self._lifecycle_lock = threading.RLock()
         self._is_started = False
+        self._work_deadline = 0.0
         self._closing: Task[None] | None = None
 
     def start(self) -> None:
@@ -223,6 +225,7 @@ class Engine:
         with self._lifecycle_lock:
             if self._closing is None:
                 self.manager.is_closing = True
+                self._work_deadline = clock.now() + _WORK_TIMEOUT
                 ending = [state for state in list(self.leases) if not (is_exit and _has_daemon_holder(state))]
                 for state in ending:
                     state.mark_lost("the program is exiting" if is_exit else CLOSED)
@@ -263,7 +266,7 @@ class Engine:
                 return False
             return not any(isinstance(each, LeaseState) and each.worker for each in self.manager.releases.copy())
 
-        await poll_until(is_finished, clock.now() + _WORK_TIMEOUT)
+        await poll_until(is_finished, self._work_deadline)
 
     def fail_open_blocks(self) -> list[LeaseState]:
         """Ends the periods of the blocks that the program's exit cuts short. Returns their leases."""

@@ -11,6 +11,7 @@ from mock_case import MockTestCase
 
 PRELUDE = """
 import asyncio, signal, sys, threading, time, redlockd
+default_timeout = redlockd.engine._WORK_TIMEOUT
 redlockd.engine._WORK_TIMEOUT = 600
 client = redlockd.Client.from_environment()
 job = client.lock("a", at_most_every=200)
@@ -106,6 +107,12 @@ class ShutdownTest(MockTestCase):
         for program in (DAEMON, DAEMON + "redlockd.engine._WORK_TIMEOUT = 0.1\nclient.close()"):
             with self.subTest(program):
                 self.assertTrue(0 < self.kept_for(program) <= 10)
+
+    def test_close_leaves_time_to_end_the_period_before_docker_kills(self) -> None:
+        # The notice must not add to the wait. SIGALRM ends the program without its exit hook.
+        job = 'job = client.lock("a", at_most_every=200, notice=4)'
+        stop = "redlockd.engine._WORK_TIMEOUT = default_timeout\nsignal.alarm(10)\nclient.close()\nsignal.alarm(0)"
+        self.assertLessEqual(self.kept_for(job + DAEMON + stop), 10)
 
     def test_close_waits_for_the_result_of_other_work(self) -> None:
         for program in (SLOW_THREAD, SLOW_TASK):
