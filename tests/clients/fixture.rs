@@ -49,13 +49,18 @@ pub struct Servers {
 impl Servers {
     pub async fn start(program: &Program) -> Self {
         let Deployment { cluster, proxy: first } = Deployment::nodes(3).patient().start().await;
-        Self::with_first_proxy(program, cluster, first).await
+        let second = cluster.proxy().start().await;
+        Self::with_proxies(program, cluster, first, second).await
     }
 
-    /// Adds the second proxy. A load balancer gets one address per proxy, so that the scenario
+    /// Adds the program's load balancer, if any. It gets one address per proxy, so that the scenario
     /// still knows which proxy serves the program.
-    pub async fn with_first_proxy(program: &Program, cluster: Cluster, first: Proxy) -> Self {
-        let second = cluster.proxy().start().await;
+    pub async fn with_proxies(
+        program: &Program,
+        cluster: Cluster,
+        first: Proxy,
+        second: Proxy,
+    ) -> Self {
         let balancer = match program.balancer {
             Some(kind) => {
                 Some(Balancer::start(kind, program.uses_grpc, &[&[&first], &[&second]]).await)

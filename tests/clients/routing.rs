@@ -17,20 +17,34 @@ use crate::support::*;
 /// Cuts the first proxy off from the nodes while it serves a lease and a wait.
 pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
     let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
-    let (first, gates) = proxy_behind_gates(&cluster).await;
-    let servers = Servers::with_first_proxy(&program, cluster, first).await;
+    let (first, mut gates) = proxy_behind_gates(&cluster).await;
+    let (second, mut other_gates) = proxy_behind_gates(&cluster).await;
+    let servers = Servers::with_proxies(&program, cluster, first, second).await;
     let mut fixture = ScenarioFixture::with_servers(servers, program);
 
     // On a busy machine, the first call of a JVM can take a whole TTL.
     fixture.driver.lock(4, "warm-up", json!({"ttl": LONG_MS})).await;
     fixture.driver.release(4, "released").await;
 
-    let mut other = fixture.servers.second.client().await;
-    let busy = granted(&mut other, setup_request("busy")).await;
+    let servers = &mut fixture.servers;
+    let busy = granted(&mut servers.second.client().await, setup_request("busy")).await;
+    fixture.driver.send(&lock_command(2, "busy", json!({"wait": LONG_MS})));
+
+    // If its first call timed out, the client has already moved to the second proxy.
+    let has_moved = until("a waiter at one proxy", || async {
+        let at_first = servers.first.metric("redlock_waiters").await > 0.0;
+        let at_second = servers.second.metric("redlock_waiters").await > 0.0;
+        (at_first != at_second).then_some(at_second)
+    })
+    .await;
+    if has_moved {
+        std::mem::swap(&mut servers.first, &mut servers.second);
+        std::mem::swap(&mut gates, &mut other_gates);
+    }
+
+    let mut other = servers.second.client().await;
     let token = fixture.driver.lock(1, "a", json!({"ttl": TTL_MS})).await;
     let rival = fixture.rival("a").await;
-    fixture.driver.send(&lock_command(2, "busy", json!({"wait": LONG_MS})));
-    fixture.servers.wait_for_waiters(1).await;
 
     gates.iter().for_each(FaultGate::refuse);
     fixture.assert_held_for(1, &rival, 2 * TTL).await;
