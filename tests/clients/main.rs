@@ -13,6 +13,7 @@ mod fixture;
 mod languages;
 mod load;
 mod one_address;
+mod readme;
 mod routing;
 mod rules;
 mod scenarios;
@@ -20,6 +21,7 @@ mod sigterm;
 #[path = "../support/mod.rs"]
 mod support;
 mod table;
+mod until_success;
 
 /// Generates one test for each scenario in `$module`. `$prepare` turns the client's program into
 /// the scenario's argument.
