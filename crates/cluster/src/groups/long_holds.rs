@@ -148,7 +148,11 @@ impl NodeGroupRouter {
                 let is_done = outcome == Ok(HoldReplicationTotals::default())
                     && (!has_holds || nodes_read >= voters.count());
                 let mut pause = RETRY_DELAY;
-                if outcome.is_ok() {
+                // Many proxies can cause the same activity together.
+                let was_quiet = |totals: HoldReplicationTotals| {
+                    totals.index_updates < MAX_UNREPAIRED_ACTIVITY as usize
+                };
+                if outcome.is_ok_and(was_quiet) {
                     pause = pause.max(PAUSE_FACTOR * (self.now() - started));
                 }
                 let delay = if is_done { REPAIR_INTERVAL } else { pause };

@@ -8,7 +8,7 @@
 //! only one of them. The lock keys look the same in both cases, so a tombstone records the release.
 //! Tombstones are members of a Redis sorted set. `lua/tombstones.lua` builds the same members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sha1_smol::Sha1;
 
@@ -173,6 +173,8 @@ impl LeaseTombstones {
 pub struct Tombstones {
     leases: BTreeMap<u128, LeaseTombstones>,
     has_overflowed: bool,
+    /// The hashes of the leases in the hold index, or `None` if no node has pruned that index.
+    prunable: Option<BTreeSet<u128>>,
 }
 
 impl Tombstones {
@@ -212,6 +214,23 @@ impl Tombstones {
     /// might have ended although it has no tombstone.
     pub(crate) fn has_overflowed(&self) -> bool {
         self.has_overflowed
+    }
+
+    pub(crate) fn set_prunable(&mut self, hashes: impl Iterator<Item = u128>) {
+        self.prunable = Some(hashes.collect());
+    }
+
+    /// Returns whether `copy` is the active lease of a long hold whose tombstone may have been
+    /// pruned. A copy that `outlasts_leases` is a long hold, even if it has no index entry.
+    pub(crate) fn may_be_pruned(
+        &self,
+        key: &str,
+        copy: &LeaseIdentity,
+        outlasts_leases: bool,
+    ) -> bool {
+        let Some(indexed) = &self.prunable else { return false };
+        let is_hold = outlasts_leases || indexed.contains(&lease_hash(key, copy.key));
+        is_hold && copy.form == LeaseForm::Active
     }
 
     /// Returns the state in which to restore a lease, or `None` if the lease has ended.

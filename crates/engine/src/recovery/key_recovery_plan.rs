@@ -76,6 +76,7 @@ pub(super) struct ObservedLockValue {
     identity: Option<LeaseIdentity>,
     /// Whether the tombstones leave open if the lease has ended.
     is_in_doubt: bool,
+    outlasts_leases: bool,
     sources: NodeSet,
     /// The longest remaining TTL of the value on any node that stores it, in milliseconds.
     left_ms: u64,
@@ -112,6 +113,7 @@ impl ObservedLockValue {
             is_shared: stored.sharers > 0,
             identity: lease.as_ref().map(LockValue::identity),
             is_in_doubt: false,
+            outlasts_leases: Duration::from_millis(left_ms) > longest_lease,
             sources: NodeSet::default().with(source),
         })
     }
@@ -123,6 +125,7 @@ impl ObservedLockValue {
         self.is_in_doubt = tombstones.has_overflowed();
         if let Some(identity) = &mut self.identity {
             self.is_in_doubt |= tombstones.is_in_doubt(key, identity);
+            self.is_in_doubt |= tombstones.may_be_pruned(key, identity, self.outlasts_leases);
             identity.form = tombstones.form_of(key, identity)?;
         }
         Some(self)

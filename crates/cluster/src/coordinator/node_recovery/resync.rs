@@ -204,6 +204,7 @@ impl<'a> Resync<'a> {
             }
             self.copy_hold_index(source, &mut tombstones, holds).await?;
         }
+        holds.report_pruning(&mut tombstones);
         Ok(tombstones)
     }
 

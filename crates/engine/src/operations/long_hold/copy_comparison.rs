@@ -170,12 +170,8 @@ impl<'a> LockValuesByNode<'a> {
 
         let mut evidence =
             if is_confirmed { HoldEvidence::Confirmed } else { HoldEvidence::Possible };
-        let mut may_be_pruned = self.index.tombstones.has_overflowed() && !is_confirmed;
-        if mutant!("pruned-hold-is-revived") {
-            may_be_pruned = false;
-        }
         // A copy must keep blocking the lock, but must not give an ended lease a quorum.
-        if may_be_pruned && form == LeaseForm::Active {
+        if form == LeaseForm::Active && self.may_be_pruned(lease) {
             form = LeaseForm::MinimumHold;
             evidence = HoldEvidence::MayBePruned;
         }
@@ -193,6 +189,20 @@ impl<'a> LockValuesByNode<'a> {
         }
 
         Some(Hold { value, left_ms, evidence })
+    }
+
+    /// Returns whether `lease` may have ended and lost its tombstone to pruning.
+    fn may_be_pruned(&self, lease: &LeaseIdentity) -> bool {
+        if !self.index.was_pruned || mutant!("pruned-hold-is-revived") {
+            return false;
+        }
+        if self.has_voting_quorum(|_| true) {
+            return !self.is_confirmed(lease);
+        }
+
+        // Under `resume`, nodes that restart with their data keep their leases without any vote.
+        let copies = self.stored().filter(|(_, stored)| is_copy_of(stored, lease)).count();
+        !self.nodes.quorum().reached(copies)
     }
 
     /// Returns the remaining milliseconds of those `live` copies that determine the hold's time.

@@ -28,6 +28,8 @@ pub struct HoldIndex {
     /// The records of ended leases, keyed by lease hash and then by sorted set member.
     endings: BTreeMap<u128, BTreeMap<Arc<str>, HoldIndexMember>>,
     pub(super) tombstones: Tombstones,
+    /// Whether a node has the overflow marker.
+    pub(super) was_pruned: bool,
     /// The number of members on each node.
     sizes: BTreeMap<NodeIndex, usize>,
 }
@@ -37,9 +39,7 @@ impl HoldIndex {
     /// format.
     pub fn add(&mut self, node: NodeIndex, text: &str, left_ms: u64) {
         *self.sizes.entry(node).or_default() += 1;
-        if text == OVERFLOW_MARKER {
-            return self.tombstones.add(text);
-        }
+        self.was_pruned |= text == OVERFLOW_MARKER;
 
         let Some((hash, rest)) = parse_member(text) else { return };
         let member = if is_tombstone(text) {
@@ -56,6 +56,14 @@ impl HoldIndex {
     /// Returns the number of members on the node that has the most.
     pub fn size(&self) -> usize {
         self.sizes.values().copied().max().unwrap_or_default()
+    }
+
+    /// Records in a resync's `tombstones` that the listed holds may have ended, if a node has pruned
+    /// its index.
+    pub fn report_pruning(&self, tombstones: &mut Tombstones) {
+        if self.was_pruned {
+            tombstones.set_prunable(self.entries.values().flat_map(BTreeMap::keys).copied());
+        }
     }
 
     /// Returns the Redis keys for which a long hold is listed, in sorted order.
@@ -95,7 +103,7 @@ impl HoldIndex {
 
 /// Returns whether a member of the hold index records the end of a lease, rather than a hold.
 pub fn is_tombstone(member: &str) -> bool {
-    !member.starts_with('h')
+    !member.starts_with('h') && member != OVERFLOW_MARKER
 }
 
 /// Splits a member into its lease hash and the text that follows.

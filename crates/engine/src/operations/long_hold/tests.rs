@@ -1,6 +1,6 @@
 use super::index::entry_text;
 use super::*;
-use crate::lease::tombstone::{TombstoneKind, lease_hash};
+use crate::lease::tombstone::{TombstoneKind, Tombstones, lease_hash};
 use crate::quorum::Quorum;
 use crate::quorum::node_incarnation::KnownIncarnations;
 use crate::quorum::vote_tally::MembershipProof;
@@ -258,6 +258,34 @@ fn after_pruning_only_a_quorum_keeps_a_lease_active() {
     assert!(best_copy("1a90 - ?").may_be_pruned());
     assert!(!best_copy("1k90 - ?").may_be_pruned());
     assert!(read(&index, "1a90 - -").surviving_copy().unwrap().is_released());
+}
+
+#[test]
+fn after_pruning_a_lease_survives_a_restart_of_all_nodes_with_their_data() {
+    let mut index = index();
+    index.add(1, "overflow", 90_000);
+    let stored = read(&index, "1a90").nodes[0].clone().flatten();
+
+    let mut without_votes = read(&index, "? ? ?");
+    (0..3).for_each(|node| without_votes.record(node, stored.clone(), None));
+    assert!(!without_votes.surviving_copy().unwrap().is_released());
+}
+
+#[test]
+fn after_pruning_a_resync_doubts_only_the_active_leases_of_holds() {
+    let mut index = index();
+    let is_in_doubt = |index: &HoldIndex, value: LockValue, outlasts_leases| {
+        let mut tombstones = Tombstones::default();
+        index.report_pruning(&mut tombstones);
+        tombstones.may_be_pruned(KEY, &value.identity(), outlasts_leases)
+    };
+    assert!(!is_in_doubt(&index, lease(1), true), "nothing was pruned");
+
+    index.add(1, "overflow", 90_000);
+    assert!(is_in_doubt(&index, lease(1), false), "a hold near its end");
+    assert!(is_in_doubt(&index, lease(3), true), "a hold without an entry");
+    assert!(!is_in_doubt(&index, lease(3), false), "an ordinary lease");
+    assert!(!is_in_doubt(&index, lease(1).in_form(LeaseForm::MinimumHold), true), "a finished job");
 }
 
 #[test]
