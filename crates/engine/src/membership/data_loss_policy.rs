@@ -193,8 +193,10 @@ impl MembershipView {
     /// locking, and `resume` accepts lost locks instead.
     #[doc(hidden)]
     pub fn clock_step_wait_ms(&self, step_ms: u64) -> u64 {
-        let resumes = self.resumes() && self.is_policy_stored();
-        if resumes && self.has_one_node() { step_ms.min(MAX_CLOCK_STEP_WAIT_MS) } else { step_ms }
+        let resumes =
+            (self.resumes() && self.is_policy_stored()) || mutant!("clock-step-resumes-under-wait");
+        let is_alone = self.has_one_node() || mutant!("clock-step-resumes-on-any-node");
+        if resumes && is_alone { step_ms.min(MAX_CLOCK_STEP_WAIT_MS) } else { step_ms }
     }
 
     /// Remembers the recovery `joining` if `resume` would shorten its wait after a clock step.
