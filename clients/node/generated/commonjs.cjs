@@ -471,7 +471,7 @@ this.#locks.isAvailable=value}client(options={}){return new Client({...options,[
 const spec=lockSpec("lock",name,options,"another process");checkRequest(spec,locks.limits);locks.alarms.catchUp();let granted;const waiter={spec,onGrant:entry=>{
 granted=entry},onFailure:error=>{throw error}};locks.enqueue(waiter);locks.refuse(waiter);return()=>void locks.release(granted,false)}lose(name){for(const entry of this.#locks.
 covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_node_crypto3=require("node:crypto");var import_promises5=require("node:timers/promises");function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
-()=>clearTimeout(timer))})}var import_node_buffer=require("node:buffer");var import_node_crypto2=require("node:crypto");var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var sha256=data=>(0,import_node_crypto2.createHash)(
+()=>clearTimeout(timer))})}var RELEASED_BY_VALUE="released with the lock's value";var import_node_buffer=require("node:buffer");var import_node_crypto2=require("node:crypto");var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var sha256=data=>(0,import_node_crypto2.createHash)(
 "sha256").update(data).digest("hex");var toBytes=key=>Buffer.isBuffer(key)?key:Buffer.from(String(key??""));function nameMapping(namespace,clients){const[{db,prefix}]=[
 ...clients].map(({isCluster,options})=>({db:isCluster?0:Number(options?.db??0),prefix:toBytes(options?.keyPrefix)})).sort((one,other)=>one.db-other.db||one.prefix.
 compare(other.prefix));return resource=>{const key=Buffer.concat([prefix,toBytes(resource)]);const text=key.toString();const isPlain2=key.length<=MAX_KEY_BYTES&&
@@ -483,11 +483,11 @@ true;held.delete(key)}};const spec=fixedSpec(names,duration,wait,ownerLabel(owne
 error=>{if(!(error instanceof import_error_classes.Invalid)||names.length===1)throw error;throw new import_error_classes.Invalid(`${error.message}; lock at most\
  64 resources together, for at most \`limits.max_ttl\`, and then call \`extend\``)});const lease={handle};if(!hasEnded)held.set(key,lease);return lease}function requireLease(identity2){
 const lease=held.get(keyOf(identity2));if(lease)return lease;throw new import_error_classes.Lost(`this process holds no lease of ${sanitize(identity2.names[0])}\
-; to extend a lock in another process, use \`detach\` and \`attach\``)}async function tryRevoke(client2,name,value){try{const holder=value===void 0?{}:{ownerSuffix:ownerSuffix(
-value)};return await client2[INTERNALS]().backend.revoke({name,reason:"released by name",retryFor:FAILOVER_TIMEOUT,...holder})}catch{return false}}async function releaseLease(client2,identity2){
-const key=keyOf(identity2);const lease=held.get(key);held.delete(key);const revocation={reason:"released with the lock's value",ownerSuffix:ownerSuffix(identity2.
-value)};const releases=lease?[lease.handle.release()]:identity2.names.map(name=>client2[INTERNALS]().backend.revoke({name,...revocation}));if((await Promise.all(
-releases)).includes(false))throw lostError(identity2.names[0],"it had ended before its release",0)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
+; to extend a lock in another process, use \`detach\` and \`attach\``)}async function tryRevoke(client2,name,value){try{const holder=value===void 0?{reason:"rel\
+eased by name"}:{reason:RELEASED_BY_VALUE,ownerSuffix:ownerSuffix(value)};return await client2[INTERNALS]().backend.revoke({name,retryFor:FAILOVER_TIMEOUT,...holder})}catch{
+return false}}async function releaseLease(client2,identity2){const key=keyOf(identity2);const lease=held.get(key);held.delete(key);const revocation={reason:RELEASED_BY_VALUE,
+ownerSuffix:ownerSuffix(identity2.value)};const releases=lease?[lease.handle.release()]:identity2.names.map(name=>client2[INTERNALS]().backend.revoke({name,...revocation}));
+if((await Promise.all(releases)).includes(false))throw lostError(identity2.names[0],"it had ended before its release",0)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
 const{stage=process.env.REDLOCKD_STAGE?.trim(),namespace=process.env.REDLOCKD_NAMESPACE?.trim(),client:client2}=settings;if(!STAGES.includes(stage)){throw new import_error_classes.Invalid(
 `the stage is ${describe(stage)}; set \`stage\` or REDLOCKD_STAGE to one of ${STAGES.join(", ")}`)}if(typeof namespace!=="string"||!NAMESPACE.test(namespace)){throw new import_error_classes.Invalid(
 `the namespace is ${describe(namespace)}; set \`namespace\` or REDLOCKD_NAMESPACE to 1 to 64 letters, digits, ".", "_" or "-"`)}if(client2!==void 0&&!client2?.[INTERNALS])

@@ -171,45 +171,46 @@ if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(p
 if(health==="silent")return"the proxy did not respond to a health check";if(health==="serving")return void 0;for(const other of this.alternatives){if(await other.#checkHealth()===
 "serving")return"the proxy has no quorum or is shutting down"}return void 0}async#checkHealth(){try{const{response}=await this.#send(HEALTH_PATH,{service:"redlo\\
 ck.v1.LockService"},decodeHealthResponse);return response.isNotServing?"notServing":"serving"}catch(error){const{isResponse,isStaleConnection}=failureDetails(error);
-if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0},previous){const lane=batcher2.lanes.find(
-name);const wasHeld=clock2.now()<expiry;let mayHaveReleased=previous?.mayHaveRun??false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;
-const onUnanswered=late=>{wasSent=true;late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.
+if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0,onNotHeld},previous){const lane=batcher2.
+lanes.find(name);const wasHeld=clock2.now()<expiry;let mayHaveReleased=previous?.mayHaveRun??false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();
+let wasSent=false;const onUnanswered=late=>{wasSent=true;late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.
 call(proxy,"Release",message,{onUnanswered},lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCO\\
-ME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.now()>=expiry);throw new import_error_classes.Unavailable("the release response has no outcome; check that\\
- the address is a redlockd proxy")}catch(error){const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=true;
-throw error}};return proxies2.retry(attempt,{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd),previous})}var MAX_REQUEST_WAIT=1e4;var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWa\\
-it","abandon"];var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId;#previous;#attempt=0;#wasContended=false;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation,previous){
+ME_NOT_HELD"){onNotHeld?.();return wasHeld&&(mayHaveReleased||clock2.now()>=expiry)}throw new import_error_classes.Unavailable("the release response has no outc\\
+ome; check that the address is a redlockd proxy")}catch(error){const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=
+true;throw error}};return proxies2.retry(attempt,{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd),previous})}var MAX_REQUEST_WAIT=1e4;var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWa\\
+it","abandon"];var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId;#previous;#attempt=0;#wasContended=false;#firstSent;#ttlError;#expectsTtlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation,previous){
 this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait;this.#lane=context2.batcher.lanes.find(
-spec.name);this.#requestId=previous?.requestId??newRequestId();this.#previous=previous;if(!previous)return;this.#attempt=1;if(previous.failure?.details.isTimeout)
-this.#waitDeadline-=CALL_TIMEOUT;if(previous.mayHaveRun)this.#unanswered.set(context2.proxies.at(previous.proxy),Promise.resolve(false))}withdraw(response){for(const[
-proxy,isAnswered]of this.#unanswered){if(response)this.#releaseUnwanted(proxy,response);else this.#context.cleanup.add(this.#abandon(proxy,isAnswered))}}async acquire(){
-try{return await this.#waitForGrant()}catch(error){this.withdraw();throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;
-let first;for(;;){const semaphore=this.#waitDeadline>clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,
-cancellation:this.#cancellation,previous:this.#previous};const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;
-first=result.proxy;this.#wasContended=true;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)
-throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();
-if(turn)await turn;const{sent,response}=await this.#send(proxy,false);const{name,notice}=this.#spec;if(response.contended)return{sent,proxy,error:parseContended(
-name,response.contended)};try{const{lockId,token,slot,expiry,holdEnd}=parseGrant(this.#context.clock,sent,response.granted??{},notice);return{name,lockId,token,
-slot,expiry,holdEnd,sent,proxy}}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.
-now();const maxWait=this.#needsTrial(proxy,now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);
-const message=this.#message(now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(
-proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,
-options,this.#lane)}catch(error){this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===
-void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{ttl,atMostEvery}=this.#spec;const message=firstRequest(
-this.#spec,this.#requestId);message.attempt=++this.#attempt;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
-ttl)});if(this.#ttlError&&this.#spec.isFixed)delete message.ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==
-void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>
-0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){
-const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.
-holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(
-\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#watchLateResponse(proxy,late){
-const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.
-set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,
-proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,
-until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),options)}#releaseUnwanted(proxy,{
-granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.
-lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes(
-"LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+spec.name);this.#requestId=previous?.requestId??newRequestId();this.#previous=previous;this.#expectsTtlError=spec.isFixed&&spec.firstTtl>spec.ttl&&context2.refusedTtl.
+covers(spec.firstTtl);if(!previous)return;this.#attempt=1;if(previous.failure?.details.isTimeout)this.#waitDeadline-=CALL_TIMEOUT;if(previous.mayHaveRun)this.#unanswered.
+set(context2.proxies.at(previous.proxy),Promise.resolve(false))}withdraw(response){for(const[proxy,isAnswered]of this.#unanswered){if(response)this.#releaseUnwanted(
+proxy,response);else this.#context.cleanup.add(this.#abandon(proxy,isAnswered))}}async acquire(){try{return await this.#waitForGrant()}catch(error){this.withdraw();
+throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>
+clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation,previous:this.#previous};
+const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;this.#wasContended=true;const delay=clock2.
+now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(
+delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();if(turn)await turn;const{sent,response}=await this.#send(proxy,
+false);const{name,notice}=this.#spec;if(response.contended)return{sent,proxy,error:parseContended(name,response.contended)};try{const{lockId,token,slot,expiry,holdEnd}=parseGrant(
+this.#context.clock,sent,response.granted??{},notice);return{name,lockId,token,slot,expiry,holdEnd,sent,proxy}}catch(error){this.#releaseUnwanted(proxy,response);
+throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(proxy,now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?
+0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>
+0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.
+call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane)}catch(error){this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){
+if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){
+const{ttl,atMostEvery}=this.#spec;const message=firstRequest(this.#spec,this.#requestId);message.attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;
+if(isHold)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.
+ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
+const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
+now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.
+includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=
+error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&error instanceof import_error_classes.Invalid){this.#expectsTtlError=false;
+this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; u\\
+pgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#watchLateResponse(proxy,late){const isAnswered=late.
+then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all(
+[this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,proxies:proxies2,
+semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,until:clock2.
+now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),options)}#releaseUnwanted(proxy,{granted}){if(!granted?.
+lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.lockId,first:proxy,expiry:clock2.
+now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
@@ -282,7 +283,9 @@ if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error
 this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){
 this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().catch(()=>{});this.#observer.onEnded()}};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,
 using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var unpackSpec=([name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,atMostFor,shared,and,subtree,reason])=>({name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,
-atMostFor,shared,and,subtree,reason});var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+atMostFor,shared,and,subtree,reason});var REFUSAL_TIMEOUT=6e4;var DEFAULT_MAX_TTL=3e5;var RefusedTtl=class{#clock;#ttl=Infinity;#until=0;constructor(clock2){this.#clock=clock2}record(ttl){this.#ttl=
+ttl;this.#until=this.#clock.now()+REFUSAL_TIMEOUT}forget(){this.#until=0}covers(ttl){const margin=ttl>DEFAULT_MAX_TTL?REFUSAL_TIMEOUT:0;return ttl+margin>=this.#ttl&&
+this.#clock.now()<this.#until}};var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
@@ -327,55 +330,60 @@ e it")}}reportFailure(proxy,error){const failure=describeFailure(proxy,error);th
 onError(error instanceof import_error_classes.NotAllowed?new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=
 true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,
 ()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximu\\
-m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix,retryFor=RETRY_TIMEOUT}){const options={semaphore:semaphores2.
-calls,until:clock2.now()+retryFor};let ifLease;if(ownerSuffix){const{held:held2}=(await proxies2.retry(proxy=>proxy.call("Get",{name}),options)).response;if(!held2?.
-lease||!held2.owner?.endsWith(ownerSuffix))return false;ifLease=held2.lease}const outcome=await proxies2.retry(async proxy=>{let isUnanswered=false;const onUnanswered=late=>{
-isUnanswered=true;late.catch(()=>{})};try{const{deleted,free}=(await proxy.call("Revoke",{name,reason,ifLease,now:true},{onUnanswered})).response;if(deleted||free)
-return Boolean(deleted);throw new import_error_classes.Unavailable("the revocation response has no outcome; check that the address is a redlockd proxy")}catch(error){
-const{field,isUnavailable:isUnavailable2}=failureDetails(error);if(ifLease&&error instanceof import_error_classes.Invalid&&!field)return false;if(ifLease||!(isUnanswered||
-isUnavailable2))throw error;proxies2.markFailed(proxy);return new import_error_classes.Unavailable(\`the lock may or may not have been released: \${describeFailure(
-proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var MAX_TTL=36e5;var MIN_ATTEMPT_TIME=20;function storedLease(context2,{name,lockId,expiry,holdEnd}){const{clock:clock2,timers:timers2,proxies:proxies2,semaphores:semaphores2}=context2;
+m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};var RELEASED_BY_VALUE="released with the lock's value";async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix,retryFor=RETRY_TIMEOUT}){
+const options={semaphore:semaphores2.calls,until:clock2.now()+retryFor};let ifLease;if(ownerSuffix){const{held:held2}=(await proxies2.retry(proxy=>proxy.call("G\\
+et",{name}),options)).response;if(!held2?.lease||!held2.owner?.endsWith(ownerSuffix))return false;ifLease=held2.lease}const outcome=await proxies2.retry(async proxy=>{
+let isUnanswered=false;const onUnanswered=late=>{isUnanswered=true;late.catch(()=>{})};try{const{deleted,free}=(await proxy.call("Revoke",{name,reason,ifLease,now:true},
+{onUnanswered})).response;if(deleted||free)return Boolean(deleted);throw new import_error_classes.Unavailable("the revocation response has no outcome; check tha\\
+t the address is a redlockd proxy")}catch(error){const{field,isUnavailable:isUnavailable2}=failureDetails(error);if(ifLease&&error instanceof import_error_classes.Invalid&&
+!field)return false;if(ifLease||!(isUnanswered||isUnavailable2))throw error;proxies2.markFailed(proxy);return new import_error_classes.Unavailable(\`the lock may\\
+ or may not have been released: \${describeFailure(proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var MAX_KINDS=32;var kinds=new Set;function warnOnce(message){const kind=message.replace(/\\d[\\d.]*\\w* ?/g,"");if(kinds.has(kind)||kinds.size===MAX_KINDS)return;
+kinds.add(kind);process.emitWarning(message,"RedlockdWarning")}var MAX_TTL=36e5;var MIN_ATTEMPT_TIME=20;function storedLease(context2,{name,lockId,expiry,holdEnd},owner){const{clock:clock2,timers:timers2,proxies:proxies2,semaphores:semaphores2}=context2;
 async function renewAt(proxy,ttl,onStart){const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(Math.min(ttl,MAX_TTL))},{onStart});if(response.
 lost)throw lostError(name,"it expired or was revoked",0);if(!response.renewed)throw new import_error_classes.Unavailable("the renewal response has no outcome; c\\
 heck that the address is a redlockd proxy");return leaseExpiry(clock2,sent,response.renewed)}function renew(ttl,until){const calls=[];return proxies2.retry(async proxy=>{
 let reportTimeout=()=>{};const call=renewAt(proxy,ttl,report=>{reportTimeout=report});calls.push(call);const timeout=Math.max((until-clock2.now())/2,MIN_ATTEMPT_TIME);
 const result=await waitAtMost(Promise.race([call,Promise.any(calls)]),timeout);if(result!=="overdue")return result;reportTimeout();throw new import_error_classes.Unavailable(
-"the renewal got no response in time")},{semaphore:semaphores2.renewals,until})}return{expiry:holdEnd??expiry,isHold:holdEnd!==void 0,now:()=>clock2.now(),at:(instant,callback)=>timers2.
-at(instant,callback),release:storedUntil=>release(context2,{name,lockId,expiry:storedUntil}),renew}}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
+"the renewal got no response in time")},{semaphore:semaphores2.renewals,until})}async function releaseWithHold(storedUntil){let hasEnded=false;const wasHeld=await release(
+context2,{name,lockId,expiry:storedUntil,onNotHeld:()=>{hasEnded=true}});if(!hasEnded||holdEnd===void 0||!owner)return wasHeld;try{return await revoke(context2,
+{name,reason:RELEASED_BY_VALUE,ownerSuffix:owner,retryFor:holdEnd-clock2.now()})||wasHeld}catch(error){if(!(error instanceof import_error_classes.NotAllowed))throw error;
+warnOnce("a released lock may stay blocked for its duration, because its lease had ended; give this client the \`force\` permission");return false}}return{expiry:holdEnd??
+expiry,isHold:holdEnd!==void 0,now:()=>clock2.now(),at:(instant,callback)=>timers2.at(instant,callback),release:releaseWithHold,renew}}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
 now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=IS_BUN_OR_DENO?0:256;var port=import_node_worker_threads.parentPort;var{servers,credentials,batching,reportsRenewalErrors}=import_node_worker_threads.workerData;
 var clock=new Clock(import_node_worker_threads.workerData.clock,workerTimeSource(import_node_worker_threads.workerData.timeCell,()=>port.postMessage("time")));var semaphores={
 calls:new Semaphore(MAX_CALL_CONNECTIONS),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(address,
 credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});var batcher=new CallBatcher(
-{clock,semaphores,cleanup},batching);var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler};var pending2={};var held={};var deadlinePage;var outbox=[];
-var failedReleases=new Set;var takenReleases=new Map;var hasLoadedCredentials=false;var hasOfferedProxy=false;var directLeases=new DirectLeaseWatcher(context,{hold:startRenewer,
-release(id,first){const released=releaseLease(id,false,first);cleanup.add(released);takenReleases.set(id,released)}});proxies.onFailure=()=>{if(hasOfferedProxy)
-post({hasProxyFailed:true});hasOfferedProxy=false};function offerProxy(){if(IS_BUN_OR_DENO||!batcher.canBatchAll(proxies.current))return void 0;hasOfferedProxy=
-true;return proxies.currentIndex}function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("h\\
-ttps:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}
-async function runCancellably(id,obtain,hold){requireCredentials();const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id]={cancellation,
-result};try{return hold(await result)}finally{delete pending2[id]}}function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;const spec=unpackSpec(
-packed);return runCancellably(id,cancellation=>obtain(spec,cancellation),grant=>{startRenewer(id,spec,grant,{page,index});return{name:grant.name,token:grant.token,
-slot:grant.slot,offeredProxy:offerProxy()}})}function startRenewer(id,spec,grant,cell){const renewer=new LeaseRenewer(context,spec,grant,cell,{onLost:reason=>post(
-{id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});
-held[id]=renewer}function takeLease(id){const renewer=held[id];delete held[id];return renewer}function releaseLease(id,failed,first){const taken=takenReleases.get(
-id);takenReleases.delete(id);return taken??takeLease(id)?.release(failed,first)??Promise.resolve(false)}function cancel(id){const call=pending2[id];call?.cancellation.
-cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation,
-message.first).acquire()),withdraw:async({spec,first,response})=>new AcquireRequest(context,spec,new Cancellation,first).withdraw(response),attach:message=>startLease(
-message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),lockFixed:({id,spec})=>runCancellably(id,cancellation=>new AcquireRequest(context,
-spec,cancellation).acquire(),grant=>{const lease=new FixedLease(storedLease(context,grant),spec.firstTtl,{onLost:reason=>post({id,lost:reason}),onEnded(){takeLease(
-id);post({id,isReleased:true})}});held[id]=lease;return{token:grant.token,validUntil:lease.validUntil}}),async extend({lease:id,name,duration}){const lease=held[id];
-if(!(lease instanceof FixedLease))throw lostError(name,"it expired",0);await lease.extend(duration);return lease.validUntil},release({lease,failed,validUntil,first}){
-return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock \\
-is freed when its TTL or hold expires"))},RETRY_TIMEOUT-(first?.failure?.details.isTimeout?CALL_TIMEOUT:0));const settle=wasHeld=>resolve(wasHeld||validUntil!==
-null&&clock.now()>=validUntil);const released=releaseLease(lease,failed,first).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});
-if(failed)failedReleases.add(released);if(first)cleanup.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(
-takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.
-retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();return revoke(
-context,revocation)},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(done,0)}};
-function requireLease(renewer){if(!(renewer instanceof LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){
-if(message.cancel)return cancel(message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.lease])directLeases.claim(message.
-lease);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{
-handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
+{clock,semaphores,cleanup},batching);var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler,refusedTtl:new RefusedTtl(clock)};var pending2={};var held={};
+var deadlinePage;var outbox=[];var failedReleases=new Set;var takenReleases=new Map;var hasLoadedCredentials=false;var hasOfferedProxy=false;var directLeases=new DirectLeaseWatcher(
+context,{hold:startRenewer,release(id,first){const released=releaseLease(id,false,first);cleanup.add(released);takenReleases.set(id,released)}});proxies.onFailure=
+()=>{if(hasOfferedProxy)post({hasProxyFailed:true});hasOfferedProxy=false};function offerProxy(){if(IS_BUN_OR_DENO||!batcher.canBatchAll(proxies.current))return void 0;
+hasOfferedProxy=true;return proxies.currentIndex}function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.
+startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));
+outbox=[]})}async function runCancellably(id,obtain,hold){requireCredentials();const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id]=
+{cancellation,result};try{return hold(await result)}finally{delete pending2[id]}}function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=
+page;const spec=unpackSpec(packed);return runCancellably(id,cancellation=>obtain(spec,cancellation),grant=>{startRenewer(id,spec,grant,{page,index});return{name:grant.
+name,token:grant.token,slot:grant.slot,offeredProxy:offerProxy()}})}function startRenewer(id,spec,grant,cell){const renewer=new LeaseRenewer(context,spec,grant,
+cell,{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(
+id,false));post({id,isReleased:true})}});held[id]=renewer}function takeLease(id){const renewer=held[id];delete held[id];return renewer}function releaseLease(id,failed,first){
+const taken=takenReleases.get(id);takenReleases.delete(id);return taken??takeLease(id)?.release(failed,first)??Promise.resolve(false)}function cancel(id){const call=pending2[id];
+call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(
+context,spec,cancellation,message.first).acquire()),withdraw:async({spec,first,response})=>new AcquireRequest(context,spec,new Cancellation,first).withdraw(response),
+attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),lockFixed:({id,spec})=>runCancellably(id,cancellation=>new AcquireRequest(
+context,spec,cancellation).acquire(),grant=>{const lease=new FixedLease(storedLease(context,grant,spec.owner),spec.firstTtl,{onLost:reason=>post({id,lost:reason}),
+onEnded(){takeLease(id);post({id,isReleased:true})}});held[id]=lease;return{token:grant.token,validUntil:lease.validUntil}}),async extend({lease:id,name,duration}){
+const lease=held[id];if(!(lease instanceof FixedLease))throw lostError(name,"it expired",0);await lease.extend(duration);return lease.validUntil},release({lease,
+failed,validUntil,first}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed \\
+the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT-(first?.failure?.details.isTimeout?CALL_TIMEOUT:0));const settle=wasHeld=>resolve(
+wasHeld||validUntil!==null&&clock.now()>=validUntil);const released=releaseLease(lease,failed,first).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.
+delete(released)});if(failed)failedReleases.add(released);if(first)cleanup.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({
+lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};
+const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();
+return revoke(context,revocation)},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(
+done,0)}};function requireLease(renewer){if(!(renewer instanceof LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}
+async function handle(message){if(message.cancel)return cancel(message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.
+lease])directLeases.claim(message.lease);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
+error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)
+handle(next.message)});
 `;

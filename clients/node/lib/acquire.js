@@ -45,6 +45,8 @@ export class AcquireRequest {
    * @type {Error | undefined}
    */
   #ttlError;
+  /** Whether requests ask for a long hold because of an earlier acquire's refusal. */
+  #expectsTtlError;
   /**
    * The optional fields that were rejected since the last proxy failure.
    * @type {string[]}
@@ -71,6 +73,7 @@ export class AcquireRequest {
     this.#lane = context.batcher.lanes.find(spec.name);
     this.#requestId = previous?.requestId ?? newRequestId();
     this.#previous = previous;
+    this.#expectsTtlError = spec.isFixed && spec.firstTtl > spec.ttl && context.refusedTtl.covers(spec.firstTtl);
     if (!previous) return;
 
     this.#attempt = 1;
@@ -178,9 +181,10 @@ export class AcquireRequest {
     const { ttl, atMostEvery } = this.#spec;
     const message = firstRequest(this.#spec, this.#requestId);
     message.attempt = ++this.#attempt;
-    if (this.#ttlError) Object.assign(message, { mode: "LOCK_MODE_HOLD", holdFor: formatDuration(atMostEvery), ttl: formatDuration(ttl) });
+    const isHold = this.#ttlError || this.#expectsTtlError;
+    if (isHold) Object.assign(message, { mode: "LOCK_MODE_HOLD", holdFor: formatDuration(atMostEvery), ttl: formatDuration(ttl) });
     // Nothing renews the lease under a fixed hold, so the proxy's default TTL suits it.
-    if (this.#ttlError && this.#spec.isFixed) delete message.ttl;
+    if (isHold && this.#spec.isFixed) delete message.ttl;
     if (isAbandon) message.abandon = true;
     else message.wait = formatDuration(wait);
     if (wait > 0 && this.#firstSent !== undefined) message.waited = formatDuration(now - this.#firstSent);
@@ -202,6 +206,11 @@ export class AcquireRequest {
       this.#unsupportedFields.push(field);
     } else if (field === "ttl" && !message.holdFor && this.#spec.firstTtl > this.#spec.ttl) {
       this.#ttlError ??= error;
+      this.#context.refusedTtl.record(this.#spec.firstTtl);
+    } else if (this.#expectsTtlError && error instanceof Invalid) {
+      // The limits may have changed.
+      this.#expectsTtlError = false;
+      this.#context.refusedTtl.forget();
     } else if (message.holdFor && isLongHoldUnknown(field, error)) {
       throw new Invalid(`${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL`);
     } else {

@@ -9,13 +9,13 @@ import { failureDetails, formatDuration } from "./response.js";
 /**
  * Releases a lease and resolves to whether it was still held. Tries the proxy `first`, then the
  * others, until one responds or both `expiry` and `periodEnd` have passed. The lock stays
- * unavailable until `minHoldUntil`.
+ * unavailable until `minHoldUntil`. `onNotHeld` is called if the proxy finds no lease, even in a retry.
  *
  * @param {Context} context
- * @param {{ name: string, lockId: string, expiry: number, first?: RedlockProxy, periodEnd?: number, minHoldUntil?: number }} lease
+ * @param {{ name: string, lockId: string, expiry: number, first?: RedlockProxy, periodEnd?: number, minHoldUntil?: number, onNotHeld?: () => void }} lease
  * @param {FirstAttempt} [previous] the main thread's attempt
  */
-export function release({ proxies, clock, batcher }, { name, lockId, expiry, first, periodEnd = 0, minHoldUntil = 0 }, previous) {
+export function release({ proxies, clock, batcher }, { name, lockId, expiry, first, periodEnd = 0, minHoldUntil = 0, onNotHeld }, previous) {
   const lane = batcher.lanes.find(name);
   const wasHeld = clock.now() < expiry;
   // An attempt whose response was lost may have succeeded, in which case the retry finds no lease.
@@ -32,8 +32,11 @@ export function release({ proxies, clock, batcher }, { name, lockId, expiry, fir
       const { response } = await batcher.call(proxy, "Release", message, { onUnanswered }, lane);
       wasSent = true;
       if (response.outcome === "RELEASE_OUTCOME_RELEASED") return true;
-      // The lease may also have expired during the release, after the work had finished.
-      if (response.outcome === "RELEASE_OUTCOME_NOT_HELD") return wasHeld && (mayHaveReleased || clock.now() >= expiry);
+      if (response.outcome === "RELEASE_OUTCOME_NOT_HELD") {
+        onNotHeld?.();
+        // The lease may also have expired during the release, after the work had finished.
+        return wasHeld && (mayHaveReleased || clock.now() >= expiry);
+      }
       throw new Unavailable("the release response has no outcome; check that the address is a redlockd proxy");
     } catch (error) {
       const { isResponse, isRateLimited } = failureDetails(error);

@@ -6,6 +6,9 @@ import { failureDetails } from "./response.js";
 
 /** @import { Context, Revocation } from "./types.js" */
 
+/** The reason for which a proxy records a revocation as its holder's release. It must not change. */
+export const RELEASED_BY_VALUE = "released with the lock's value";
+
 /**
  * Deletes the lease or hold on a name, and resolves to whether there was one.
  * @type {(context: Context, revocation: Revocation) => Promise<boolean>}

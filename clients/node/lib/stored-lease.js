@@ -1,10 +1,12 @@
 // The calls that a `FixedLease` makes to the proxies.
 
 import { leaseExpiry } from "./deadline.js";
-import { Unavailable, lostError } from "./errors.js";
+import { NotAllowed, Unavailable, lostError } from "./errors.js";
 import { release } from "./release.js";
 import { formatDuration } from "./response.js";
+import { RELEASED_BY_VALUE, revoke } from "./revoke.js";
 import { waitAtMost } from "./wait-at-most.js";
+import { warnOnce } from "./warn.js";
 
 /** @import { Context, Grant, StoredLease } from "./types.js" */
 
@@ -13,8 +15,11 @@ const MAX_TTL = 3_600_000;
 /** The shortest wait for a renewal before the next proxy is tried, in milliseconds. */
 const MIN_ATTEMPT_TIME = 20;
 
-/** @type {(context: Context, grant: Grant) => StoredLease} */
-export function storedLease(context, { name, lockId, expiry, holdEnd }) {
+/**
+ * Returns the calls for a grant. A long hold needs `owner`, a label that no other lease has.
+ * @type {(context: Context, grant: Grant, owner?: string) => StoredLease}
+ */
+export function storedLease(context, { name, lockId, expiry, holdEnd }, owner) {
   const { clock, timers, proxies, semaphores } = context;
 
   /** @type {(proxy: import("./proxy.js").RedlockProxy, ttl: number, onStart: (report: () => void) => void) => Promise<number>} */
@@ -46,12 +51,28 @@ export function storedLease(context, { name, lockId, expiry, holdEnd }) {
     }, { semaphore: semaphores.renewals, until });
   }
 
+  /** @type {StoredLease["release"]} */
+  async function releaseWithHold(storedUntil) {
+    let hasEnded = false;
+    const wasHeld = await release(context, { name, lockId, expiry: storedUntil, onNotHeld: () => { hasEnded = true; } });
+    if (!hasEnded || holdEnd === undefined || !owner) return wasHeld;
+
+    // A quarantine ends the lease, but leaves its hold on the name.
+    try {
+      return await revoke(context, { name, reason: RELEASED_BY_VALUE, ownerSuffix: owner, retryFor: holdEnd - clock.now() }) || wasHeld;
+    } catch (error) {
+      if (!(error instanceof NotAllowed)) throw error;
+      warnOnce("a released lock may stay blocked for its duration, because its lease had ended; give this client the `force` permission");
+      return false;
+    }
+  }
+
   return {
     expiry: holdEnd ?? expiry,
     isHold: holdEnd !== undefined,
     now: () => clock.now(),
     at: (instant, callback) => timers.at(instant, callback),
-    release: (storedUntil) => release(context, { name, lockId, expiry: storedUntil }),
+    release: releaseWithHold,
     renew,
   };
 }

@@ -9,6 +9,7 @@ import type { SerializedError } from "./errors.js";
 import type { ProxyPool, Semaphore } from "./failover.js";
 import type { HeldLock } from "./held-lock.js";
 import type { RedlockProxy } from "./proxy.js";
+import type { RefusedTtl } from "./refused-ttl.js";
 import type { RenewalScheduler } from "./renewal-scheduler.js";
 import type { FailureDetails } from "./response.js";
 import type { Timers } from "./timers.js";
@@ -61,6 +62,7 @@ export interface Context {
   cleanup: CleanupTasks;
   batcher: CallBatcher;
   scheduler: RenewalScheduler;
+  refusedTtl: RefusedTtl;
   semaphores: Record<"calls" | "renewals" | "waits", Semaphore>;
 }
 

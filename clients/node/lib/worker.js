@@ -19,6 +19,7 @@ import { FixedLease } from "./fixed-lease.js";
 import { MAX_CALL_CONNECTIONS } from "./lanes.js";
 import { unpackSpec } from "./options.js";
 import { CALL_TIMEOUT, RedlockProxy } from "./proxy.js";
+import { RefusedTtl } from "./refused-ttl.js";
 import { RenewalScheduler } from "./renewal-scheduler.js";
 import { LeaseRenewer } from "./renewer.js";
 import { revoke } from "./revoke.js";
@@ -44,7 +45,7 @@ const timers = new Timers(clock);
 const scheduler = new RenewalScheduler({ clock, timers, proxies, semaphores });
 const batcher = new CallBatcher({ clock, semaphores, cleanup }, batching);
 /** @type {Context} */
-const context = { clock, timers, proxies, semaphores, cleanup, batcher, scheduler };
+const context = { clock, timers, proxies, semaphores, cleanup, batcher, scheduler, refusedTtl: new RefusedTtl(clock) };
 
 // These two tables are not `Map`s. A `Map` links each outgrown hash table to the next one, so its
 // deleted entries would survive every minor garbage collection.
@@ -192,7 +193,7 @@ const tasks = {
   attach: (message) => startLease(message, (spec, cancellation) => attachLease(context, spec, message.lockId, cancellation)),
 
   lockFixed: ({ id, spec }) => runCancellably(id, (cancellation) => new AcquireRequest(context, spec, cancellation).acquire(), (grant) => {
-    const lease = new FixedLease(storedLease(context, grant), spec.firstTtl, {
+    const lease = new FixedLease(storedLease(context, grant, spec.owner), spec.firstTtl, {
       onLost: (reason) => post({ id, lost: reason }),
       onEnded() {
         takeLease(id);

@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { Invalid, Lost, Unavailable } from "../index.js";
 import { nameMapping, sha256 } from "../lib/redlock/names.js";
 import { FakeService } from "../testing.js";
-import { HANG, granted, refused } from "./mock.js";
+import { HANG, granted, invalidField, refused } from "./mock.js";
 import { ExecutionError, Redis, Redlock } from "./redlock/packages.js";
 import { simulated } from "./simulation.js";
 import { failure } from "./support.js";
@@ -106,6 +106,50 @@ test("an extension at a hung proxy fails when the lock expires", simulated(async
   await assert.rejects(lock.extend(9_000), ExecutionError);
   assert(sim.now < 9_100, `failed at ${sim.now}`);
 }));
+
+const HOUR = 3_600_000;
+const grantOnlyHolds = ({ holdFor }) => (holdFor ? granted({ holdFor }) : invalidField("ttl", "too long"));
+
+test("a refused TTL is avoided for a minute, or until a hold is refused", simulated(async (sim) => {
+  const redlock = dropIn({ client: await sim.start({ Acquire: grantOnlyHolds }) });
+  async function requestsFor(duration) {
+    const before = sim.calls("Acquire").length;
+    await redlock.acquire(["a"], duration);
+    return sim.calls("Acquire").slice(before).map(({ message }) => (message.holdFor ? "hold" : "ttl"));
+  }
+
+  assert.deepEqual(await requestsFor(HOUR), ["ttl", "hold"]);
+  await sim.sleep(59_000);
+  assert.deepEqual(await requestsFor(HOUR - 59_000), ["hold"]);
+  await sim.sleep(1_000);
+  assert.deepEqual(await requestsFor(HOUR), ["ttl", "hold"]);
+
+  sim.handlers[0].Acquire = ({ ttl }) => (ttl ? granted({ validity: ttl }) : invalidField("hold_for", "disabled"));
+  assert.deepEqual(await requestsFor(9_000), ["ttl"]);
+  assert.deepEqual(await requestsFor(HOUR), ["hold", "ttl"]);
+  assert.deepEqual(await requestsFor(HOUR), ["ttl"]);
+}));
+
+for (const [name, outage, end, isOwn = true] of [
+  ["a release frees a hold whose lease has ended", 0, (lock) => lock.release()],
+  ["a background release frees such a hold", 15_000, (lock) => failure(lock.release())],
+  ["the end of a shortened lock frees such a hold", 0, (lock) => lock.extend(1_000)],
+  ["a release leaves the next holder's hold", 0, (lock) => failure(lock.release()), false],
+]) {
+  test(name, simulated(async (sim) => {
+    const client = await sim.start({
+      Acquire: grantOnlyHolds,
+      Release: () => (sim.now < outage ? refused(503, "unavailable") : { outcome: "RELEASE_OUTCOME_NOT_HELD" }),
+      Get: () => ({ held: { lease: "7", owner: isOwn ? sim.calls("Acquire")[0].message.owner : "rival" } }),
+      Revoke: () => ({ deleted: {} }),
+    });
+    await end(await dropIn({ client }).acquire(["a"], HOUR));
+    await sim.sleep(10_000);
+
+    const revocation = { name: "shop/0/a", reason: "released with the lock's value", ifLease: "7", now: true };
+    assert.deepEqual(sim.calls("Revoke").map(({ message }) => message), isOwn ? [revocation] : []);
+  }));
+}
 
 test("closing the client signals `using`, and leaves its lock to expire", async () => {
   const service = new FakeService();

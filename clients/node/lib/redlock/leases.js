@@ -3,6 +3,7 @@
 import { INTERNALS } from "../client.js";
 import { Invalid, Lost, lostError, sanitize } from "../errors.js";
 import { fixedSpec } from "../fixed-lease.js";
+import { RELEASED_BY_VALUE } from "../revoke.js";
 import { ownerLabel } from "../settings.js";
 import { sha256 } from "./names.js";
 
@@ -84,8 +85,8 @@ export function requireLease(identity) {
  */
 export async function tryRevoke(client, name, value) {
   try {
-    const holder = value === undefined ? {} : { ownerSuffix: ownerSuffix(value) };
-    return await client[INTERNALS]().backend.revoke({ name, reason: "released by name", retryFor: FAILOVER_TIMEOUT, ...holder });
+    const holder = value === undefined ? { reason: "released by name" } : { reason: RELEASED_BY_VALUE, ownerSuffix: ownerSuffix(value) };
+    return await client[INTERNALS]().backend.revoke({ name, retryFor: FAILOVER_TIMEOUT, ...holder });
   } catch {
     return false;
   }
@@ -100,7 +101,7 @@ export async function releaseLease(client, identity) {
   const lease = held.get(key);
   held.delete(key);
 
-  const revocation = { reason: "released with the lock's value", ownerSuffix: ownerSuffix(identity.value) };
+  const revocation = { reason: RELEASED_BY_VALUE, ownerSuffix: ownerSuffix(identity.value) };
   const releases = lease ? [lease.handle.release()] : identity.names.map((name) => client[INTERNALS]().backend.revoke({ name, ...revocation }));
   if ((await Promise.all(releases)).includes(false)) throw lostError(identity.names[0], "it had ended before its release", 0);
 }
