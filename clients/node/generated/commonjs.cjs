@@ -67,22 +67,23 @@ return{target:{path:address2.slice(UNIX.length)},authority:"localhost",isEncrypt
 "https:";const target={host:hostname.replace(/^\[|\]$/g,""),port:Number(port||(isEncrypted?443:80))};return{target,authority:host,isEncrypted}}var DEFAULT_SERVER="http://127.0.0.1:50051";var EXAMPLE='{ servers: ["http://host:50051"] }';var MAX_OWNER_BYTES=128;var CREDENTIAL_VARIABLES={caFile:"REDLOCKD_\
 CA_FILE",certFile:"REDLOCKD_CERT_FILE",keyFile:"REDLOCKD_KEY_FILE",tokenFile:"REDLOCKD_TOKEN_FILE",serverName:"REDLOCKD_SERVER_NAME"};var CLIENT_OPTIONS=["serve\
 rs",...Object.keys(CREDENTIAL_VARIABLES),"owner","onRenewalError","batching"];function user(){try{return import_node_os.default.userInfo().username}catch{return"\
-unknown"}}function ownerLabel(label,suffix=""){const bytes=Buffer.from(label.replace(/[\p{C};]/gu,""));return bytes.subarray(0,MAX_OWNER_BYTES-suffix.length).toString().
-replace(/\ufffd+$/,"")+suffix}var defaultOwner=()=>ownerLabel(`${user()}@${import_node_os.default.hostname()}:${process.pid}`);function serversFromVariable(list){
-if(!list?.trim())return[DEFAULT_SERVER];const servers=list.split(",").filter(server=>server.trim());if(servers.length===0)throw new import_error_classes.Invalid(
-"REDLOCKD_SERVER contains no address; set it to a URL such as http://host:50051");return servers}function clientSettings(options,env){checkKeys(options,CLIENT_OPTIONS,
-EXAMPLE);const{servers=serversFromVariable(env.REDLOCKD_SERVER),owner,onRenewalError,batching}=options;if(!Array.isArray(servers)||servers.length===0||servers.some(
-server=>typeof server!=="string")){throw new import_error_classes.Invalid(`servers must be an array of one or more addresses, as in ${EXAMPLE}`)}if(onRenewalError!==
-void 0&&typeof onRenewalError!=="function")throw new import_error_classes.Invalid("onRenewalError must be a function");if(batching!==void 0&&typeof batching!=="\
-boolean")throw new import_error_classes.Invalid("batching must be true or false");const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=
-options[key]??(options.servers?void 0:env[CREDENTIAL_VARIABLES[key]])}if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a \
-client certificate requires both certFile and keyFile");return{servers:servers.map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
+unknown"}}function ownerLabel(label,suffix=""){if(label.length+suffix.length<=MAX_OWNER_BYTES&&/^[ -:<-~]*$/.test(label))return label+suffix;const bytes=Buffer.
+from(label.replace(/[\p{C};]/gu,""));return bytes.subarray(0,MAX_OWNER_BYTES-suffix.length).toString().replace(/\ufffd+$/,"")+suffix}var defaultOwner=()=>ownerLabel(
+`${user()}@${import_node_os.default.hostname()}:${process.pid}`);function serversFromVariable(list){if(!list?.trim())return[DEFAULT_SERVER];const servers=list.split(
+",").filter(server=>server.trim());if(servers.length===0)throw new import_error_classes.Invalid("REDLOCKD_SERVER contains no address; set it to a URL such as ht\
+tp://host:50051");return servers}function clientSettings(options,env){checkKeys(options,CLIENT_OPTIONS,EXAMPLE);const{servers=serversFromVariable(env.REDLOCKD_SERVER),
+owner,onRenewalError,batching}=options;if(!Array.isArray(servers)||servers.length===0||servers.some(server=>typeof server!=="string")){throw new import_error_classes.Invalid(
+`servers must be an array of one or more addresses, as in ${EXAMPLE}`)}if(onRenewalError!==void 0&&typeof onRenewalError!=="function")throw new import_error_classes.Invalid(
+"onRenewalError must be a function");if(batching!==void 0&&typeof batching!=="boolean")throw new import_error_classes.Invalid("batching must be true or false");
+const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=options[key]??(options.servers?void 0:env[CREDENTIAL_VARIABLES[key]])}
+if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a client certificate requires both certFile and keyFile");return{servers:servers.
+map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
 import_node_fs.default.readFileSync("/proc/uptime","latin1")):import_node_os2.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};
 var newTimeCell=()=>IS_BUN_OR_DENO?new BigInt64Array(new SharedArrayBuffer(8)):void 0;function publishTime(cell){if(!cell)return;Atomics.store(cell,0,BigInt(Math.
 floor(system.awake()*1e3)));Atomics.notify(cell,0)}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=
 Math.max(highest,up-after);if(after-before<MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){
-this.#source=source;this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),
-uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.
+this.#source=source;this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset2=Math.max(uptimeOffset(source),
+uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset2))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.
 awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-
 this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(
 Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);
@@ -116,17 +117,16 @@ compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.
 max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;if(value<0n)return true;if(this.#clock.now()<Number(value))return false;
 if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<
 0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(
-this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises2=require("node:timers/promises");var import_node_crypto=require("node:crypto");var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.
-length){(0,import_node_crypto.randomFillSync)(randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}
-function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=spec;const exclusiveMode=and?.length||subtree||
-atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),
-requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)message.slots=slots;return message}function parseContended(requestedName,{owner="",
-reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||
-requestedName,owner,reason,...times})}function parseGrant(clock,sent,granted,minValidity){const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);
-if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a valid grant nor \
-a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock,sent,granted);if(expiry-minValidity<=clock.now())throw new import_error_classes.Unavailable(
-"the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(clock,sent,{...granted,validity:granted.holdFor});return{
-lockId,token,slot,expiry,holdEnd}}var import_node_fs2=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\ufeff/,"").trim();if(token.length<=
+this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises2=require("node:timers/promises");var import_node_crypto=require("node:crypto");var ID_BYTES=16;var pool=Buffer.alloc(256*ID_BYTES);var offset=pool.length;function randomId(encoding){if(offset===
+pool.length){(0,import_node_crypto.randomFillSync)(pool);offset=0}return pool.toString(encoding,offset,offset+=ID_BYTES)}var MAX_REQUEST_WAIT=1e4;var newRequestId=()=>randomId("base64");function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
+slots,notice}=spec;const exclusiveMode=and?.length||subtree||atMostEvery>0&&!spec.isFixed?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
+"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)
+message.slots=slots;return message}function parseContended(requestedName,{owner="",reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),
+holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||requestedName,owner,reason,...times})}function parseGrant(clock,sent,granted,minValidity){
+const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
+"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock,sent,granted);if(expiry-minValidity<=
+clock.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(
+clock,sent,{...granted,validity:granted.holdFor});return{lockId,token,slot,expiry,holdEnd}}var import_node_fs2=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(`${file}: expected one token of printable ASCII without spaces`)}var contexts=new WeakMap;
 function tlsContext(credentials){const{caFile,certFile,keyFile}=credentials;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs2.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
@@ -205,43 +205,47 @@ this.#clock.now()+FAILURE_PAUSE;this.#reset()}find(){if(this.#offers<MIN_OFFERS|
 find(({isReady})=>isReady);if(!ready)this.#grow();return ready}#grow(){const latest=this.#connections.at(-1);if(latest&&!latest.hasConnected){if(!latest.isOpen)
 this.pause();return}this.#connections=this.#connections.filter(({isOpen})=>isOpen);if(this.#connections.length===MAX_CONNECTIONS)return;try{this.#connections.push(
 new DirectConnection(this.#settings.servers[this.proxy],this.#settings.credentials))}catch{this.pause()}}#reset(){this.#offers=0;for(const connection of this.#connections.
-splice(0))connection.retire()}};var{nextTick}=process;var MAX_BATCH_CALLS=32;var MIN_TTL=1e3;function isPlain({ttl,wait,slots,atMostEvery,atMostFor,shared,and,subtree,owner,reason=""}){const isExclusive=slots===
-1&&!shared&&and===void 0&&subtree===void 0;const hasHoldLimit=atMostEvery>0||atMostFor<Infinity;return isExclusive&&!hasHoldLimit&&wait===0&&ttl>=MIN_TTL&&typeof owner===
-"string"&&typeof reason==="string"}var kind=call=>"spec"in call?"acquire":"release";function encode(calls){if(calls.length===1)return{path:METHOD_PATHS["spec"in
-calls[0]?"Acquire":"Release"],message:calls[0].request};const items=calls.map(call=>"spec"in call?{acquire:call.request}:{release:call.request});return{path:CALL_BATCH_PATH,
-message:{calls:items}}}function decode(calls,outcome,token){if(!("status"in outcome))return calls.map(()=>outcome instanceof Error?outcome:new Error(String(outcome)));
-const requests=calls.map(({request})=>request);try{if(calls.length===1)return[decodeResponse(outcome,requests,token)];const{results}=decodeBatchResponse(outcome,
-requests,token);return calls.map((call,index)=>results[index]instanceof Error?results[index]:results[index][kind(call)]??{})}catch(error){const isRejected=calls.
-length>1&&(error instanceof import_error_classes.Invalid||failureDetails(error).isMethodRejected);return isRejected?void 0:calls.map(()=>error)}}var DirectCalls=class{#clock;#tokenFile;#owner;#unsent;#inFlight=new Set;#page=newLeasePage();#nextIndex=0;#isClosed=false;#onDrained=()=>{};constructor(settings,clock,owner){
+splice(0))connection.retire()}};var{nextTick}=process;var MAX_BATCH_CALLS=32;var MIN_TTL=1e3;function isPlain({ttl,slots,atMostEvery,atMostFor,shared,and,subtree,owner,reason=""}){const isExclusive=slots===
+1&&!shared&&and===void 0&&subtree===void 0;const hasHoldLimit=atMostEvery>0||atMostFor<Infinity;return isExclusive&&!hasHoldLimit&&ttl>=MIN_TTL&&typeof owner===
+"string"&&typeof reason==="string"}var kind=call=>"spec"in call?"acquire":"release";var isSingle=calls=>calls.length===1&&!calls[0].request.wait;function encode(calls){
+if(isSingle(calls))return{path:METHOD_PATHS["spec"in calls[0]?"Acquire":"Release"],message:calls[0].request};const items=calls.map(call=>"spec"in call?{acquire:call.
+request}:{release:call.request});return{path:CALL_BATCH_PATH,message:{calls:items}}}function decode(calls,outcome,token){if(!("status"in outcome))return calls.map(
+()=>outcome instanceof Error?outcome:new Error(String(outcome)));const requests=calls.map(({request})=>request);try{if(isSingle(calls))return[decodeResponse(outcome,
+requests,token)];const{results}=decodeBatchResponse(outcome,requests,token);return calls.map((call,index)=>results[index]instanceof Error?results[index]:results[index][kind(
+call)]??{mustQueue:results[index].mustQueue})}catch(error){const isRejected=!isSingle(calls)&&(error instanceof import_error_classes.Invalid||failureDetails(error).
+isMethodRejected);return isRejected?void 0:calls.map(()=>error)}}var DirectCalls=class{#clock;#tokenFile;#owner;#unsent;#inFlight=new Set;#page=newLeasePage();#nextIndex=0;#isClosed=false;#onDrained=()=>{};constructor(settings,clock,owner){
 this.pool=new DirectPool(settings,clock);this.#clock=clock;this.#tokenFile=settings.credentials.tokenFile;this.#owner=owner}acquire(id,spec){const batch=this.#openBatch();
-if(batch)this.#add(batch,{id,request:firstRequest(spec,newRequestId()),spec});else this.#owner.postAcquire(id,spec)}release(task,lease){const batch=advance(lease,
-STATE.releaseQueued)&&this.#openBatch();if(batch&&batch.proxy===lease.proxy)this.#add(batch,{id:task.id,request:{lockId:lease.lockId},lease,task});else this.#owner.
-post(task)}flush(){const batch=this.#unsent;if(!batch)return;this.#unsent=void 0;const token=this.#readToken();batch.calls=batch.calls.filter(call=>{const canSend=batch.
-connection.isReady&&("spec"in call||advance(call.lease,STATE.releaseSent));if(!canSend)this.#handOver(call);return canSend});if(batch.calls.length===0)return;const{
-path,message}=encode(batch.calls);const sent=this.#clock.now();this.#inFlight.add(batch);batch.connection.post(path,token,JSON.stringify(message),outcome=>{const results=decode(
-batch.calls,outcome,token);if(this.#inFlight.delete(batch))this.#deliver(batch,sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===
-0)this.#onDrained()})}async close(){if(this.#isClosed)return;this.#isClosed=true;this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)
-if("spec"in call)this.#withdraw(call,proxy)}if(this.#inFlight.size>0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{
-connection,calls,proxy}of this.#inFlight){connection.destroy();for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.
-clear()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.size===
-0)nextTick(()=>this.flush());import_promises2.scheduler.yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){
-if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({
-calls,proxy},sent,results){if(this.#nextIndex+calls.length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];
-const grants=[];calls.forEach((call,index)=>{const result=results?.[index];if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)
-return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);
-const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.id);grants.push(grant)});if(ids.length===0)return;const announcement={
-ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){
-results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){
-const{name,ttl,notice}=call.spec;let grant;try{if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,response.contended))});
-grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,slot,expiry}=grant;
-const index=this.#nextIndex++;const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,index});const direct={lockId,proxy,states:this.#page.
-states,index};this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{
-outcome}){const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});
+if(!batch)return this.#owner.postAcquire(id,spec);const call={id,request:firstRequest(spec,newRequestId()),spec,startedAt:0};if(spec.wait>0){call.request.wait=formatDuration(
+Math.min(Math.ceil(spec.wait),MAX_REQUEST_WAIT));call.startedAt=this.#clock.now()}this.#add(batch,call)}release(task,lease){const batch=advance(lease,STATE.releaseQueued)&&
+this.#openBatch();if(batch&&batch.proxy===lease.proxy)this.#add(batch,{id:task.id,request:{lockId:lease.lockId},lease,task});else this.#owner.post(task)}flush(){
+const batch=this.#unsent;if(!batch)return;this.#unsent=void 0;const token=this.#readToken();batch.calls=batch.calls.filter(call=>{const canSend=batch.connection.
+isReady&&("spec"in call||advance(call.lease,STATE.releaseSent));if(!canSend)this.#handOver(call);return canSend});if(batch.calls.length===0)return;const{path,message}=encode(
+batch.calls);const sent=this.#clock.now();this.#inFlight.add(batch);batch.connection.post(path,token,JSON.stringify(message),outcome=>{const results=decode(batch.
+calls,outcome,token);if(this.#inFlight.delete(batch))this.#deliver(batch,sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===0)this.#onDrained()})}async close(){
+if(this.#isClosed)return;this.#isClosed=true;this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)if("spec"in call)this.#withdraw(
+call,proxy)}if(this.#inFlight.size>0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{connection,calls,proxy}of this.#inFlight){
+connection.destroy();for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.clear()}#openBatch(){if(this.#unsent||
+this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.size===0)nextTick(()=>this.flush());import_promises2.scheduler.
+yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){
+try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({calls,proxy},sent,results){if(this.#nextIndex+calls.
+length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];const grants=[];calls.forEach((call,index)=>{const result=results?.[index];
+if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(
+call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.
+id);grants.push(grant)});if(ids.length===0)return;const announcement={ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;
+this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof
+Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});
+const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,
+response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,
+slot,expiry}=grant;const index=this.#nextIndex++;const direct={lockId,proxy,states:this.#page.states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,
+validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.floor(expiry),true]}const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,
+index});this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){
+const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});
 if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){
-const details=failureDetails(error);const mayHaveRun="spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{
-...serializeError(error),fields:{}},details}})}#fail(call,first){this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in call)this.#owner.
-post({...call.task,first});else if(!this.#isClosed)this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId})}#withdraw({spec,
-request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
+const details=failureDetails(error);if("spec"in call&&call.spec.isFixed&&details.field==="ttl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="\
+spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){
+this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.
+min(this.#clock.now()-call.startedAt,call.spec.wait);this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({
+spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
 return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
 watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs).on("uncaughtExceptionMonitor",recordUncaughtException);hooks.
 add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs).off("uncaughtExceptionMonitor",recordUncaughtException)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
@@ -270,52 +274,56 @@ word).startsWith("-"))current=optionName(word);return!names.includes(current)});
 process.env.NODE_OPTIONS??"",LOADER_OPTIONS);for(;;){try{return new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"redlockd",workerData,
 execArgv:[],env:{...process.env,NODE_OPTIONS:options}})}catch(error){const{code,message}=error;if(code!=="ERR_WORKER_INVALID_EXEC_ARGV"||!options)throw error;const accepted=withoutOptions(
 options,message.split(" ").map(optionName));options=accepted===options?"":accepted}}}var CANCELLABLE_TASKS=["lock","lockFixed","attach","leader"];var ANY_NAME="\0";function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)
-throw deserializeError(outcome.error);return outcome.result}var identity=value=>value;var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#direct;#releasing=new Map;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;#fixedLeases=new Map;constructor(settings,onRenewalError){
+throw deserializeError(outcome.error);return outcome.result}var identity=value=>value;var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#direct;#namesAtWorker=new Map;#maxFixedTtl=0;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;#fixedLeases=new Map;constructor(settings,onRenewalError){
 this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){if(signal)
-return this.#lockCancellably(spec,signal);const mayOvertake=this.#releasing.has(spec.name)||this.#releasing.has(ANY_NAME);if(this.#direct&&isPlain(spec)&&!mayOvertake)
-return this.#lockDirectly(this.#direct,spec);return this.#startLease(++this.#lastId,"lock",spec)}async#lockDirectly(direct,spec){const id=++this.#lastId;const call=this.#expectLease(
-id,"lock",spec);direct.acquire(id,spec);return unwrap(await call.settled)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;const cancel=()=>this.#cancel(
-id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener("abort",cancel)}}async lockFixed(spec,observer){
-const id=++this.#lastId;const grant=unwrap(await this.#send({id,task:"lockFixed",spec},response=>{this.#fixedLeases.set(id,observer);return response}));return{token:grant.
-token,validFor:()=>grant.validUntil-this.#clock.now(),extend:async duration=>{grant.validUntil=await this.#call({task:"extend",lease:id,name:spec.name,duration})},
-release:async()=>this.#fixedLeases.delete(id)&&this.#releaseFixed(id)}}async#releaseFixed(lease){const id=++this.#lastId;const call=this.#expect(id,"release",identity);
-call.releasedName=ANY_NAME;this.#post({id,task:"release",lease,validUntil:null});return unwrap(await call.settled)}attach(lockId,spec){return this.#startLease(++this.#lastId,
-"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async revoke(revocation){return this.#call({task:"revoke",revocation})}async close(){
-const drained=this.#direct?.close();this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.
-values()].map(lease=>lease.shutDown()));await this.#keepAliveUntil(drained);flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[
-...this.#leases.values()];const stopped=this.#stopAfter(undecided);if(undecided.length===0)await stopped}async#keepAliveUntil(promise){const call=this.#expect(++this.#lastId,
-"wait",identity);await promise;call.settle({})}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.
-values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){this.#prepareWorker();const cell=this.#postAcquire(id,
-task,spec,lockId);const call=this.#expectLease(id,task,spec);call.cell=cell;return unwrap(await call.settled)}#postAcquire(id,task,spec,lockId,first){const cell=nextCell(
+return this.#lockCancellably(spec,signal);if(this.#direct&&isPlain(spec)&&!this.#mayOvertake(spec))return this.#lockDirectly(this.#direct,spec);return this.#startLease(
+++this.#lastId,"lock",spec)}#mayOvertake({name}){return this.#namesAtWorker.size>0&&(this.#namesAtWorker.has(name)||this.#namesAtWorker.has(ANY_NAME))}async#lockDirectly(direct,spec){
+const id=++this.#lastId;const call=this.#expectLease(id,"lock",spec);direct.acquire(id,spec);return unwrap(await call.settled)}async#lockCancellably(spec,signal){
+signal.throwIfAborted();const id=++this.#lastId;const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(
+id,"lock",spec)}finally{signal.removeEventListener("abort",cancel)}}async lockFixed(spec,observer){const id=++this.#lastId;const canBeDirect=!spec.and&&spec.firstTtl<=
+this.#maxFixedTtl&&!this.#mayOvertake(spec);const direct=canBeDirect?this.#direct:void 0;if(!direct)this.#prepareWorker();const call=this.#expect(id,"lockFixed",
+grant=>this.#addFixedLease(id,spec,observer,grant));if(spec.wait>0)call.name=spec.name;if(direct)direct.acquire(id,spec);else this.#post({id,task:"lockFixed",spec});
+return unwrap(await call.settled)}#addFixedLease(id,{name,and,firstTtl},observer,{token,validUntil,direct,isHold,offeredProxy}){if(offeredProxy!==void 0)this.#direct?.
+pool.offer(offeredProxy);if(!isHold)this.#maxFixedTtl=Math.max(this.#maxFixedTtl,firstTtl);else if(firstTtl<=this.#maxFixedTtl)this.#maxFixedTtl=0;this.#fixedLeases.
+set(id,observer);return{token,validFor:()=>validUntil-this.#clock.now(),extend:async duration=>{direct=void 0;validUntil=await this.#call({task:"extend",lease:id,
+name,duration})},release:async()=>{if(!this.#fixedLeases.delete(id))return false;const end=direct&&this.#clock.now()<validUntil?validUntil:null;return unwrap(await this.#startRelease(
+id,and?ANY_NAME:name,false,end,direct))}}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call(
+{task:"leader",name})}async revoke(revocation){return this.#call({task:"revoke",revocation})}async close(){const drained=this.#direct?.close();this.#cancelAll();
+const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));await this.#keepAliveUntil(
+drained);flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];const stopped=this.#stopAfter(
+undecided);if(undecided.length===0)await stopped}async#keepAliveUntil(promise){const call=this.#expect(++this.#lastId,"wait",identity);await promise;call.settle(
+{})}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.values()].map(({settled})=>settled));
+await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){this.#prepareWorker();const cell=this.#postAcquire(id,task,spec,lockId);const call=this.#expectLease(
+id,task,spec);call.cell=cell;if(call.name)this.#namesAtWorker.set(call.name,id);return unwrap(await call.settled)}#postAcquire(id,task,spec,lockId,first){const cell=nextCell(
 this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(first)message.first=first;if(cell.index===0)message.
 page=cell.page;this.#post(message);return this.#lastCell=cell}#expectLease(id,task,spec){const call=this.#expect(id,task,response=>{if(response.offeredProxy!==void 0)
 this.#direct?.pool.offer(response.offeredProxy);const deadline=call.cell?new Deadline(this.#clock,spec.notice,call.cell):response.deadline;const hasOneName=task===
-"lock"&&!spec.and?.length&&!spec.subtree;return this.#addLease(id,spec,deadline,hasOneName?spec.name:ANY_NAME,response)});return call}async#release(lease,name,failed,deadline,direct){
-if(!this.#leases.delete(lease))return false;const validUntil=deadline.isLost?null:deadline.end;const task={id:++this.#lastId,task:"release",lease,failed:Boolean(
-failed),validUntil};const call=this.#expect(task.id,task.task,identity);call.releasedName=name;if(direct&&this.#direct&&validUntil!==null)this.#direct.release(task,
-direct);else this.#post(task);return unwrap(await call.settled)}async#call(message){message.id=++this.#lastId;return unwrap(await this.#send(message,identity))}#send(message,convert){
-this.#prepareWorker();this.#post(message);return this.#expect(message.id,message.task,convert).settled}#prepareWorker(){this.#worker??=this.#start();this.#direct?.
-flush()}#post(message){const name=this.#calls.get(message.id)?.releasedName;if(name)this.#releasing.set(name,message.id);this.#worker?.postMessage(message)}#expect(id,task,convert){
-if(this.#calls.size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(call.releasedName&&
-this.#releasing.get(call.releasedName)===id)this.#releasing.delete(call.releasedName);if(this.#calls.size===0)this.#worker?.unref();resolve(outcome.error||"thro\
-wn"in outcome?outcome:{result:convert(outcome.response)})}});const call={task,settle,settled,cell:void 0,releasedName:void 0};this.#calls.set(id,call);return call}#cancel(id,reason){
-const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)
-if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,deadline,releasedName,{name,token,slot,direct}){const lease=new HeldLock(spec,
-{name,token,slot,deadline,release:failed=>this.#release(id,releasedName,failed,deadline,direct),detach:async()=>this.#leases.delete(id)&&this.#call({task:"detac\
-h",lease:id}),downgrade:()=>{direct=void 0;return this.#call({task:"downgrade",lease:id})}});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();
-const worker=startWorker({...this.#settings,timeCell});this.#direct=new DirectCalls(this.#settings,this.#clock,{settle:(id,outcome)=>this.#calls.get(id)?.settle(
-outcome),post:message=>this.#post(message),postAcquire:(id,spec,first)=>{const call=this.#calls.get(id);if(call)call.cell=this.#postAcquire(id,"lock",spec,void 0,
-first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);this.#direct?.abort();for(const[id,{task}]of this.#calls)if(task==="lock"||task==="loc\
-kFixed")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was closed";worker.on("message",messages=>{if(messages===
-"time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thre\
-ad failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){if(message.hasProxyFailed)
-return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(message);const lease=this.#leases.get(message.id);if(message.
-lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)
-this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({id,lost,isReleased}){const observer=this.#fixedLeases.get(id);if(lost)observer?.
-onLost(lost);if(isReleased&&this.#fixedLeases.delete(id))observer?.onEnded()}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(
-error),{name,validFor})}#onExit(reason){this.#direct?.abort();this.#worker=this.#direct=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.
-clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason);
-for(const id of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
+"lock"&&!spec.and?.length&&!spec.subtree;return this.#addLease(id,spec,deadline,hasOneName?spec.name:ANY_NAME,response)});if(spec.wait>0)call.name=spec.name;return call}async#release(lease,name,failed,deadline,direct){
+if(!this.#leases.delete(lease))return false;const validUntil=deadline.isLost?null:deadline.end;return unwrap(await this.#startRelease(lease,name,failed,validUntil,
+direct))}#startRelease(lease,name,failed,validUntil,direct){const task={id:++this.#lastId,task:"release",lease,failed:Boolean(failed),validUntil};const call=this.#expect(
+task.id,task.task,identity);call.name=name;if(direct&&this.#direct&&validUntil!==null)this.#direct.release(task,direct);else this.#post(task);return call.settled}async#call(message){
+message.id=++this.#lastId;this.#prepareWorker();this.#post(message);return unwrap(await this.#expect(message.id,message.task,identity).settled)}#prepareWorker(){
+this.#worker??=this.#start();this.#direct?.flush()}#post(message){const name=this.#calls.get(message.id)?.name;if(name)this.#namesAtWorker.set(name,message.id);
+this.#worker?.postMessage(message)}#expect(id,task,convert){if(this.#calls.size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{
+settle=outcome=>{this.#calls.delete(id);if(call.name&&this.#namesAtWorker.get(call.name)===id)this.#namesAtWorker.delete(call.name);if(this.#calls.size===0)this.#worker?.
+unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});const call={task,settle,settled,cell:void 0,name:void 0};this.#calls.
+set(id,call);return call}#cancel(id,reason){const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){
+for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,deadline,releasedName,{name,token,slot,direct}){
+const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>this.#release(id,releasedName,failed,deadline,direct),detach:async()=>this.#leases.delete(
+id)&&this.#call({task:"detach",lease:id}),downgrade:()=>{direct=void 0;return this.#call({task:"downgrade",lease:id})}});this.#leases.set(id,lease);return lease}#start(){
+const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});this.#direct=new DirectCalls(this.#settings,this.#clock,{settle:(id,outcome)=>this.#calls.
+get(id)?.settle(outcome),post:message=>this.#post(message),postAcquire:(id,spec,first)=>{const call=this.#calls.get(id);if(!call)return;if(spec.isFixed)this.#post(
+{id,task:"lockFixed",spec,first});else call.cell=this.#postAcquire(id,"lock",spec,void 0,first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);
+this.#direct?.abort();for(const[id,{task}]of this.#calls)if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});
+let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(
+message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});
+worker.unref();return worker}#onMessage(message){if(message.hasProxyFailed)return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(
+message);const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.
+renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({
+id,lost,isReleased}){const observer=this.#fixedLeases.get(id);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id))observer?.onEnded()}async#reportRenewalError(error,{
+name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#direct?.abort();this.#worker=this.#direct=this.#lastCell=
+void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
+reason)});for(const lease of leases)lease.lose(reason);for(const id of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
 aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))
 throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);
 checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(
@@ -363,14 +371,14 @@ release().catch(()=>{});return false}catch(error){if(error instanceof import_err
 return false;throw error}}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.
 has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,
 now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var RETRY_TIMEOUT=1e4;var MIN_TTL2=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;function fixedSpec([name,...and],duration,wait,owner){
-const firstTtl=Math.max(duration,MIN_TTL2);const common={name,owner,firstTtl,wait,notice:0,slots:1,atMostFor:Infinity,isFixed:true};return and.length>0?{...common,
-and,ttl:firstTtl,atMostEvery:0}:{...common,ttl:MIN_TTL2,atMostEvery:firstTtl}}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];constructor(stored,duration,observer){
+const firstTtl=Math.max(duration,MIN_TTL2);const spec={name,owner,ttl:MIN_TTL2,firstTtl,wait,notice:0,slots:1,atMostEvery:firstTtl,atMostFor:Infinity,isFixed:true};
+return and.length>0?{...spec,and,ttl:firstTtl,atMostEvery:0}:spec}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
 const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL2);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
 ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL2?Math.min(wanted,
-expiry):wanted}finally{this.#schedule()}}async release(){this.stop();const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil)&&!wasLost}stop(){
-this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=error instanceof
-import_error_classes.Lost;throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel of this.#cancelTimers.
+expiry):wanted}finally{this.#schedule()}}async release(previous){this.stop();const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil,previous)&&
+!wasLost}stop(){this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=
+error instanceof import_error_classes.Lost;throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel of this.#cancelTimers.
 splice(0))cancel()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
 if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
 push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
@@ -470,13 +478,14 @@ const held2=new FakeLease(this.#locks,entry,spec,()=>this.#leases.delete(held2))
 this.#locks.isAvailable=value}client(options={}){return new Client({...options,[BACKEND]:new FakeBackend(this.#locks)})}occupy(name,options={}){const locks=this.#locks;
 const spec=lockSpec("lock",name,options,"another process");checkRequest(spec,locks.limits);locks.alarms.catchUp();let granted;const waiter={spec,onGrant:entry=>{
 granted=entry},onFailure:error=>{throw error}};locks.enqueue(waiter);locks.refuse(waiter);return()=>void locks.release(granted,false)}lose(name){for(const entry of this.#locks.
-covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_node_crypto3=require("node:crypto");var import_promises5=require("node:timers/promises");function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
-()=>clearTimeout(timer))})}var RELEASED_BY_VALUE="released with the lock's value";var import_node_buffer=require("node:buffer");var import_node_crypto2=require("node:crypto");var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var sha256=data=>(0,import_node_crypto2.createHash)(
-"sha256").update(data).digest("hex");var toBytes=key=>Buffer.isBuffer(key)?key:Buffer.from(String(key??""));function nameMapping(namespace,clients){const[{db,prefix}]=[
-...clients].map(({isCluster,options})=>({db:isCluster?0:Number(options?.db??0),prefix:toBytes(options?.keyPrefix)})).sort((one,other)=>one.db-other.db||one.prefix.
-compare(other.prefix));return resource=>{const key=Buffer.concat([prefix,toBytes(resource)]);const text=key.toString();const isPlain2=key.length<=MAX_KEY_BYTES&&
-(0,import_node_buffer.isUtf8)(key)&&!new RegExp("\\p{Cc}","u").test(text)&&!text.startsWith(HASH_PREFIX);return`${namespace}/${db}/${isPlain2?text:HASH_PREFIX+sha256(
-key)}`}}var held=new Map;var FAILOVER_TIMEOUT=100;var keyOf=({names,value})=>[value,...[...names].sort()].join("\n");var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;
+covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_promises5=require("node:timers/promises");function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
+()=>clearTimeout(timer))})}var RELEASED_BY_VALUE="released with the lock's value";var import_node_buffer=require("node:buffer");var import_node_crypto2=__toESM(require("node:crypto"),1);var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var PRINTABLE_ASCII=/^[ -~]*$/;
+var sha256=data=>import_node_crypto2.default.hash?.("sha256",data)??import_node_crypto2.default.createHash("sha256").update(data).digest("hex");var toBytes=key=>Buffer.
+isBuffer(key)?key:Buffer.from(String(key??""));function nameMapping(namespace,clients){const[{db,prefix}]=[...clients].map(({isCluster,options})=>({db:isCluster?
+0:Number(options?.db??0),prefix:toBytes(options?.keyPrefix)})).sort((one,other)=>one.db-other.db||one.prefix.compare(other.prefix));const start=`${namespace}/${db}\
+/`;const prefixText=prefix.toString();return resource=>{const isAscii=typeof resource==="string"&&PRINTABLE_ASCII.test(prefixText+resource);const key=isAscii?prefixText+
+resource:Buffer.concat([prefix,toBytes(resource)]);const text=key.toString();const isPrintable=typeof key==="string"||(0,import_node_buffer.isUtf8)(key)&&!new RegExp(
+"\\p{Cc}","u").test(text);const isPlain2=key.length<=MAX_KEY_BYTES&&isPrintable&&!text.startsWith(HASH_PREFIX);return start+(isPlain2?text:HASH_PREFIX+sha256(key))}}var held=new Map;var FAILOVER_TIMEOUT=100;var keyOf=({names,value})=>[value,...[...names].sort()].join("\n");var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;
 async function acquireLease(client2,identity2,{duration,wait,onLost}){const{backend,owner}=client2[INTERNALS]();const{names,value}=identity2;const key=keyOf(identity2);
 let hasEnded=false;const observer={onLost(reason){const lock2=held.get(key)?.lock;if(lock2)lock2.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=
 true;held.delete(key)}};const spec=fixedSpec(names,duration,wait,ownerLabel(owner,ownerSuffix(value)));const handle=await backend.lockFixed(spec,observer).catch(
@@ -502,16 +511,16 @@ clients,settings,scripts);const{stage,namespace,client:client2}=migrationSetting
 this.#ownClient=client2}get#client(){return this.#ownClient??defaultClient()}async acquire(resources,duration,overrides){if(this.#isLibraryCall(resources,duration))
 return markAcquired(await super.acquire(resources,duration,overrides));this.#checkDuration(duration);const settings={...this.settings,...overrides};const unique=[
 ...new Map([...resources].map(resource=>[this.#nameOf(resource),resource])).values()];if(this.#stage==="both")return this.#acquireBoth(unique,duration,settings);
-const lock2=new library.Lock(this,unique,(0,import_node_crypto3.randomBytes)(16).toString("hex"),this.#attempts(),Infinity);return this.#bind(lock2,await this.#acquireLease(
-lock2,duration,waitLimit(settings),settings),duration,settings)}async extend(existing,duration,settings){const{resources,value,expiration}=existing;if(this.#isLibraryCall(
-resources,duration)||expiration<Date.now()){const lock2=await super.extend(existing,duration,settings);return acquiredHere.has(existing)?markAcquired(lock2):lock2}
-this.#checkDuration(duration);const copy=new library.Lock(this,resources,value,this.#attempts(),Infinity);const start=Date.now();try{const lease=requireLease(this.#identify(
-existing));await lease.handle.extend(duration);const lock2=this.#stage==="both"?await super.extend(copy,duration,settings):copy;existing.expiration=0;return this.#bind(
-lock2,lease,duration,settings)}catch(error){existing.expiration=Math.min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises5.setTimeout)(
-Math.max(Math.min(EXTEND_FAILURE_DELAY,existing.expiration-Date.now()),0));throw this.#libraryError(error)}}async release(lock2,settings){if(!acquiredHere.has(lock2)&&
-lock2.resources.length>0)return this.#releaseByValue(lock2,settings);if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);if(this.#stage===
-"both")acquiredHere.delete(lock2);lock2.expiration=0;const failure=await releaseLease(this.#client,this.#identify(lock2)).then(()=>void 0,error=>error);const result=this.#stage===
-"both"?await super.release(lock2,settings):{attempts:this.#attempts()};if(failure)throw this.#libraryError(failure);return result}async#releaseByValue(lock2,settings){
+const lock2=new library.Lock(this,unique,randomId("hex"),this.#attempts(),Infinity);return this.#bind(lock2,await this.#acquireLease(lock2,duration,waitLimit(settings),
+settings),duration,settings)}async extend(existing,duration,settings){const{resources,value,expiration}=existing;if(this.#isLibraryCall(resources,duration)||expiration<
+Date.now()){const lock2=await super.extend(existing,duration,settings);return acquiredHere.has(existing)?markAcquired(lock2):lock2}this.#checkDuration(duration);
+const copy=new library.Lock(this,resources,value,this.#attempts(),Infinity);const start=Date.now();try{const lease=requireLease(this.#identify(existing));await lease.
+handle.extend(duration);const lock2=this.#stage==="both"?await super.extend(copy,duration,settings):copy;existing.expiration=0;return this.#bind(lock2,lease,duration,
+settings)}catch(error){existing.expiration=Math.min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises5.setTimeout)(Math.max(Math.
+min(EXTEND_FAILURE_DELAY,existing.expiration-Date.now()),0));throw this.#libraryError(error)}}async release(lock2,settings){if(!acquiredHere.has(lock2)&&lock2.resources.
+length>0)return this.#releaseByValue(lock2,settings);if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);if(this.#stage==="both")acquiredHere.
+delete(lock2);lock2.expiration=0;const failure=await releaseLease(this.#client,this.#identify(lock2)).then(()=>void 0,error=>error);const result=this.#stage==="\
+both"?await super.release(lock2,settings):{attempts:this.#attempts()};if(failure)throw this.#libraryError(failure);return result}async#releaseByValue(lock2,settings){
 const identity2=this.#identify(lock2);lock2.expiration=0;if(this.#stage==="redis"){await Promise.all(identity2.names.map(name=>tryRevoke(this.#client,name,lock2.
 value)));return super.release(lock2,settings)}const failure=await releaseLease(this.#client,identity2).then(()=>void 0,error=>error);const release=super.release(
 lock2,this.#stage==="both"&&failure?settings:NO_RETRIES);const hadKey=await(this.#stage==="both"?release.then(()=>true,()=>false):succeeds(release));if(failure&&

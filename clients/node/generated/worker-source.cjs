@@ -6,7 +6,7 @@ to,key)&&key!==except)__defProp(to,key,{get:()=>from[key],enumerable:!(desc=__ge
 value:mod,enumerable:true}):target,mod));var require_error_classes=__commonJS({"lib/error-classes.cjs"(exports2){var RedlockdError2=class extends Error{};exports2.RedlockdError=RedlockdError2;exports2.
 Contended=class Contended extends RedlockdError2{get name(){return"Contended"}};exports2.Lost=class Lost extends RedlockdError2{get name(){return"Lost"}};exports2.
 Unavailable=class Unavailable extends RedlockdError2{get name(){return"Unavailable"}};exports2.NotAllowed=class NotAllowed extends RedlockdError2{get name(){return"\\
-NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_promises4=require("node:timers/promises");var import_node_crypto=require("node:crypto");var import_error_classes=__toESM(require_error_classes(),1);var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
+NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_promises4=require("node:timers/promises");var import_error_classes=__toESM(require_error_classes(),1);var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
 Invalid:import_error_classes.Invalid};var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var deserializeError=({kind,message,
 fields})=>Object.assign(new(ERROR_CLASSES[kind]??Error)(message),fields);var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.
 codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
@@ -41,17 +41,16 @@ cell)}get#value(){return Atomics.load(this.#page,this.#index)}#compareAndSwap(fr
 return Math.abs(Number(this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){
 for(;;){const value=this.#value;if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){
 for(;;){if(this.isLost)return;const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){
-for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.
-length){(0,import_node_crypto.randomFillSync)(randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}
-function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=spec;const exclusiveMode=and?.length||subtree||
-atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),
-requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)message.slots=slots;return message}function parseContended(requestedName,{owner="",
-reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||
-requestedName,owner,reason,...times})}function parseGrant(clock2,sent,granted,minValidity){const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);
-if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a valid grant nor \\
-a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock2,sent,granted);if(expiry-minValidity<=clock2.now())throw new import_error_classes.Unavailable(
-"the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(clock2,sent,{...granted,validity:granted.holdFor});
-return{lockId,token,slot,expiry,holdEnd}}var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
+for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_node_crypto=require("node:crypto");var ID_BYTES=16;var pool=Buffer.alloc(256*ID_BYTES);var offset=pool.length;function randomId(encoding){if(offset===
+pool.length){(0,import_node_crypto.randomFillSync)(pool);offset=0}return pool.toString(encoding,offset,offset+=ID_BYTES)}var MAX_REQUEST_WAIT=1e4;var newRequestId=()=>randomId("base64");function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
+slots,notice}=spec;const exclusiveMode=and?.length||subtree||atMostEvery>0&&!spec.isFixed?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
+"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)
+message.slots=slots;return message}function parseContended(requestedName,{owner="",reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),
+holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||requestedName,owner,reason,...times})}function parseGrant(clock2,sent,granted,minValidity){
+const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
+"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock2,sent,granted);if(expiry-
+minValidity<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&
+leaseExpiry(clock2,sent,{...granted,validity:granted.holdFor});return{lockId,token,slot,expiry,holdEnd}}var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
 max);return delay*(.5+Math.random()/2)}var Semaphore=class{#free;#front=[];#back=[];constructor(permits){this.#free=permits}async run(work){if(this.#free>0)this.#free--;else
 await new Promise(enter=>this.#back.push(enter));try{return await work()}finally{this.addPermit()}}addPermit(){if(this.#front.length===0&&this.#back.length>0)this.#front=
 this.#back.splice(0).reverse();if(this.#free>=0&&this.#front.length>0)this.#front.pop()?.();else this.#free++}removePermit(){this.#free--}};var isFinal=error=>[
@@ -177,40 +176,40 @@ let wasSent=false;const onUnanswered=late=>{wasSent=true;late.catch(()=>{})};try
 call(proxy,"Release",message,{onUnanswered},lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCO\\
 ME_NOT_HELD"){onNotHeld?.();return wasHeld&&(mayHaveReleased||clock2.now()>=expiry)}throw new import_error_classes.Unavailable("the release response has no outc\\
 ome; check that the address is a redlockd proxy")}catch(error){const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=
-true;throw error}};return proxies2.retry(attempt,{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd),previous})}var MAX_REQUEST_WAIT=1e4;var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWa\\
-it","abandon"];var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId;#previous;#attempt=0;#wasContended=false;#firstSent;#ttlError;#expectsTtlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation,previous){
+true;throw error}};return proxies2.retry(attempt,{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd),previous})}var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId;#previous;#attempt=0;#wasContended=false;#firstSent;#ttlError;#expectsTtlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation,previous){
 this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait;this.#lane=context2.batcher.lanes.find(
 spec.name);this.#requestId=previous?.requestId??newRequestId();this.#previous=previous;this.#expectsTtlError=spec.isFixed&&spec.firstTtl>spec.ttl&&context2.refusedTtl.
-covers(spec.firstTtl);if(!previous)return;this.#attempt=1;if(previous.failure?.details.isTimeout)this.#waitDeadline-=CALL_TIMEOUT;if(previous.mayHaveRun)this.#unanswered.
-set(context2.proxies.at(previous.proxy),Promise.resolve(false))}withdraw(response){for(const[proxy,isAnswered]of this.#unanswered){if(response)this.#releaseUnwanted(
-proxy,response);else this.#context.cleanup.add(this.#abandon(proxy,isAnswered))}}async acquire(){try{return await this.#waitForGrant()}catch(error){this.withdraw();
-throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>
+covers(spec.firstTtl);if(!previous)return;this.#attempt=1;this.#waitDeadline-=Math.max(previous.waited??0,previous.failure?.details.isTimeout?CALL_TIMEOUT:0);if(previous.
+mayHaveRun)this.#unanswered.set(context2.proxies.at(previous.proxy),Promise.resolve(false))}withdraw(response){for(const[proxy,isAnswered]of this.#unanswered){if(response)
+this.#releaseUnwanted(proxy,response);else this.#context.cleanup.add(this.#abandon(proxy,isAnswered))}}async acquire(){try{return await this.#waitForGrant()}catch(error){
+this.withdraw();throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>
 clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation,previous:this.#previous};
-const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;this.#wasContended=true;const delay=clock2.
-now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(
-delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();if(turn)await turn;const{sent,response}=await this.#send(proxy,
-false);const{name,notice}=this.#spec;if(response.contended)return{sent,proxy,error:parseContended(name,response.contended)};try{const{lockId,token,slot,expiry,holdEnd}=parseGrant(
-this.#context.clock,sent,response.granted??{},notice);return{name,lockId,token,slot,expiry,holdEnd,sent,proxy}}catch(error){this.#releaseUnwanted(proxy,response);
-throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(proxy,now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?
-0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>
-0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.
-call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane)}catch(error){this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){
-if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){
-const{ttl,atMostEvery}=this.#spec;const message=firstRequest(this.#spec,this.#requestId);message.attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;
-if(isHold)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.
-ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
-const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
-now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.
-includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=
-error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&error instanceof import_error_classes.Invalid){this.#expectsTtlError=false;
-this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; u\\
-pgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#watchLateResponse(proxy,late){const isAnswered=late.
-then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all(
-[this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,proxies:proxies2,
-semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,until:clock2.
-now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),options)}#releaseUnwanted(proxy,{granted}){if(!granted?.
-lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.lockId,first:proxy,expiry:clock2.
-now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;this.#previous=void 0;this.#wasContended=
+true;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>
+0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();if(turn)await turn;const{
+sent,response}=await this.#send(proxy,false);const{name,notice}=this.#spec;if(response.contended)return{sent,proxy,error:parseContended(name,response.contended)};
+try{const{lockId,token,slot,expiry,holdEnd}=parseGrant(this.#context.clock,sent,response.granted??{},notice);return{name,lockId,token,slot,expiry,holdEnd,sent,proxy}}catch(error){
+this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(proxy,
+now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,isAbandon);
+const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};
+try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane)}catch(error){
+this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===void 0)return proxy.
+hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{ttl,atMostEvery}=this.#spec;const message=firstRequest(this.#spec,
+this.#requestId);message.attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;if(isHold)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(
+atMostEvery),ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);
+if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);
+if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];
+return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.
+push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&
+error instanceof import_error_classes.Invalid){this.#expectsTtlError=false;this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){
+throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=
+[];throw error}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(
+error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
+const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={
+semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),
+options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.
+name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.
+message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
@@ -250,31 +249,31 @@ catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).
 catch(()=>void 0)])}finally{this.#delays.delete(delay);delay.abort()}}async flush(){this.#flushTimeout??=(0,import_promises5.setTimeout)(CLEANUP_TIMEOUT);for(const delay of this.#delays)
 delay.abort();const drain=async()=>{while(this.#tasks.size>0)await Promise.all(this.#tasks)};await Promise.race([drain(),this.#flushTimeout])}};var import_node_fs2=__toESM(require("node:fs"),1);var import_node_os=__toESM(require("node:os"),1);var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
-import_node_fs2.default.readFileSync("/proc/uptime","latin1")):import_node_os.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function workerTimeSource(cell,requestTime){if(!cell)return system;requestTime();Atomics.wait(cell,0,0n);const offset=Number(Atomics.load(cell,0))/1e3-system.awake();
-return{...system,awake:()=>system.awake()+offset}}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();
+import_node_fs2.default.readFileSync("/proc/uptime","latin1")):import_node_os.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function workerTimeSource(cell,requestTime){if(!cell)return system;requestTime();Atomics.wait(cell,0,0n);const offset2=Number(Atomics.load(cell,0))/1e3-system.awake();
+return{...system,awake:()=>system.awake()+offset2}}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();
 const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={
 awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&
-source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){
+source.stopsOnSuspend){const offset2=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset2))}}get suspended(){
 return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.
 stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)
 return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.
 load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var STATE={held:0,releaseQueued:1,releaseSent:2,released:3,taken:4};var CHECK_INTERVAL=25;var RELEASE_TIMEOUT=CALL_TIMEOUT+250;var DirectLeaseWatcher=class{#context;#successor;#entries=[];#page;constructor(context2,successor){this.#context=
 context2;this.#successor=successor}watch(announcement){const page=this.#page=announcement.page??this.#page;if(this.#entries.length===0)setTimeout(()=>this.#check(),
 CHECK_INTERVAL);this.#entries.push({announcement,page,receivedAt:this.#context.clock.now()})}claim(id){for(const entry of this.#entries){const{ids,start}=entry.
-announcement;const offset=ids.indexOf(id);if(offset>=0&&Atomics.exchange(entry.page.states,start+offset,STATE.taken)<STATE.released)this.#hold(entry,offset)}}#check(){
+announcement;const offset2=ids.indexOf(id);if(offset2>=0&&Atomics.exchange(entry.page.states,start+offset2,STATE.taken)<STATE.released)this.#hold(entry,offset2)}}#check(){
 const now=this.#context.clock.now();this.#entries=this.#entries.filter(entry=>!this.#takeOverdue(entry,now-entry.receivedAt));if(this.#entries.length>0)setTimeout(
-()=>this.#check(),CHECK_INTERVAL)}#takeOverdue(entry,age){const{ids,start,proxy}=entry.announcement;const{states}=entry.page;let isFinished=true;ids.forEach((id,offset)=>{
-const state=Atomics.load(states,start+offset);if(state>=STATE.released)return;const isOverdue=age>=(state===STATE.releaseSent?RELEASE_TIMEOUT:CHECK_INTERVAL);if(isOverdue&&
-Atomics.compareExchange(states,start+offset,state,STATE.taken)===state){this.#hold(entry,offset);if(state!==STATE.held)this.#successor.release(id,{proxy,mayHaveRun:state===
-STATE.releaseSent})}else{isFinished=false}});return isFinished}#hold(entry,offset){const{ids,grants,proxy,sent,start}=entry.announcement;const[name,lockId,ttl,notice,
-expiry]=(entry.grants??=JSON.parse(grants))[offset];const spec={ttl,notice,atMostEvery:0,atMostFor:Infinity};const grant={name,lockId,token:0,slot:0,sent,expiry,
-proxy:this.#context.proxies.at(proxy)};this.#successor.hold(ids[offset],spec,grant,{page:entry.page.deadlines,index:start+offset})}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];constructor(stored,duration,observer){
+()=>this.#check(),CHECK_INTERVAL)}#takeOverdue(entry,age){const{ids,start,proxy}=entry.announcement;const{states}=entry.page;let isFinished=true;ids.forEach((id,offset2)=>{
+const state=Atomics.load(states,start+offset2);if(state>=STATE.released)return;const isOverdue=age>=(state===STATE.releaseSent?RELEASE_TIMEOUT:CHECK_INTERVAL);if(isOverdue&&
+Atomics.compareExchange(states,start+offset2,state,STATE.taken)===state){this.#hold(entry,offset2);if(state!==STATE.held)this.#successor.release(id,{proxy,mayHaveRun:state===
+STATE.releaseSent})}else{isFinished=false}});return isFinished}#hold(entry,offset2){const{ids,grants,proxy,sent,start}=entry.announcement;const[name,lockId,ttl,
+notice,expiry,isFixed]=(entry.grants??=JSON.parse(grants))[offset2];const spec={ttl,notice,atMostEvery:0,atMostFor:Infinity,isFixed};const grant={name,lockId,token:0,
+slot:0,sent,expiry,proxy:this.#context.proxies.at(proxy)};this.#successor.hold(ids[offset2],spec,grant,{page:entry.page.deadlines,index:start+offset2})}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
 const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
 ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,
-expiry):wanted}finally{this.#schedule()}}async release(){this.stop();const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil)&&!wasLost}stop(){
-this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=error instanceof
-import_error_classes.Lost;throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel2 of this.#cancelTimers.
+expiry):wanted}finally{this.#schedule()}}async release(previous){this.stop();const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil,previous)&&
+!wasLost}stop(){this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=
+error instanceof import_error_classes.Lost;throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel2 of this.#cancelTimers.
 splice(0))cancel2()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
 if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
 push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
@@ -344,11 +343,11 @@ lost)throw lostError(name,"it expired or was revoked",0);if(!response.renewed)th
 heck that the address is a redlockd proxy");return leaseExpiry(clock2,sent,response.renewed)}function renew(ttl,until){const calls=[];return proxies2.retry(async proxy=>{
 let reportTimeout=()=>{};const call=renewAt(proxy,ttl,report=>{reportTimeout=report});calls.push(call);const timeout=Math.max((until-clock2.now())/2,MIN_ATTEMPT_TIME);
 const result=await waitAtMost(Promise.race([call,Promise.any(calls)]),timeout);if(result!=="overdue")return result;reportTimeout();throw new import_error_classes.Unavailable(
-"the renewal got no response in time")},{semaphore:semaphores2.renewals,until})}async function releaseWithHold(storedUntil){let hasEnded=false;const wasHeld=await release(
-context2,{name,lockId,expiry:storedUntil,onNotHeld:()=>{hasEnded=true}});if(!hasEnded||holdEnd===void 0||!owner)return wasHeld;try{return await revoke(context2,
-{name,reason:RELEASED_BY_VALUE,ownerSuffix:owner,retryFor:holdEnd-clock2.now()})||wasHeld}catch(error){if(!(error instanceof import_error_classes.NotAllowed))throw error;
-warnOnce("a released lock may stay blocked for its duration, because its lease had ended; give this client the \`force\` permission");return false}}return{expiry:holdEnd??
-expiry,isHold:holdEnd!==void 0,now:()=>clock2.now(),at:(instant,callback)=>timers2.at(instant,callback),release:releaseWithHold,renew}}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
+"the renewal got no response in time")},{semaphore:semaphores2.renewals,until})}async function releaseWithHold(storedUntil,previous){let hasEnded=false;const wasHeld=await release(
+context2,{name,lockId,expiry:storedUntil,onNotHeld:()=>{hasEnded=true}},previous);if(!hasEnded||holdEnd===void 0||!owner)return wasHeld;try{return await revoke(
+context2,{name,reason:RELEASED_BY_VALUE,ownerSuffix:owner,retryFor:holdEnd-clock2.now()})||wasHeld}catch(error){if(!(error instanceof import_error_classes.NotAllowed))
+throw error;warnOnce("a released lock may stay blocked for its duration, because its lease had ended; give this client the \`force\` permission");return false}}return{
+expiry:holdEnd??expiry,isHold:holdEnd!==void 0,now:()=>clock2.now(),at:(instant,callback)=>timers2.at(instant,callback),release:releaseWithHold,renew}}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
 now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=IS_BUN_OR_DENO?0:256;var port=import_node_worker_threads.parentPort;var{servers,credentials,batching,reportsRenewalErrors}=import_node_worker_threads.workerData;
@@ -357,33 +356,34 @@ calls:new Semaphore(MAX_CALL_CONNECTIONS),renewals:new Semaphore(64),waits:new S
 credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});var batcher=new CallBatcher(
 {clock,semaphores,cleanup},batching);var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler,refusedTtl:new RefusedTtl(clock)};var pending2={};var held={};
 var deadlinePage;var outbox=[];var failedReleases=new Set;var takenReleases=new Map;var hasLoadedCredentials=false;var hasOfferedProxy=false;var directLeases=new DirectLeaseWatcher(
-context,{hold:startRenewer,release(id,first){const released=releaseLease(id,false,first);cleanup.add(released);takenReleases.set(id,released)}});proxies.onFailure=
-()=>{if(hasOfferedProxy)post({hasProxyFailed:true});hasOfferedProxy=false};function offerProxy(){if(IS_BUN_OR_DENO||!batcher.canBatchAll(proxies.current))return void 0;
-hasOfferedProxy=true;return proxies.currentIndex}function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.
-startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));
-outbox=[]})}async function runCancellably(id,obtain,hold){requireCredentials();const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id]=
-{cancellation,result};try{return hold(await result)}finally{delete pending2[id]}}function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=
-page;const spec=unpackSpec(packed);return runCancellably(id,cancellation=>obtain(spec,cancellation),grant=>{startRenewer(id,spec,grant,{page,index});return{name:grant.
-name,token:grant.token,slot:grant.slot,offeredProxy:offerProxy()}})}function startRenewer(id,spec,grant,cell){const renewer=new LeaseRenewer(context,spec,grant,
-cell,{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(
-id,false));post({id,isReleased:true})}});held[id]=renewer}function takeLease(id){const renewer=held[id];delete held[id];return renewer}function releaseLease(id,failed,first){
-const taken=takenReleases.get(id);takenReleases.delete(id);return taken??takeLease(id)?.release(failed,first)??Promise.resolve(false)}function cancel(id){const call=pending2[id];
+context,{hold:(id,spec,grant,cell)=>spec.isFixed?startFixedLease(id,spec.ttl,grant):startRenewer(id,spec,grant,cell),release(id,first){const released=releaseLease(
+id,false,first);cleanup.add(released);takenReleases.set(id,released)}});proxies.onFailure=()=>{if(hasOfferedProxy)post({hasProxyFailed:true});hasOfferedProxy=false};
+function offerProxy(){if(IS_BUN_OR_DENO||!batcher.canBatchAll(proxies.current))return void 0;hasOfferedProxy=true;return proxies.currentIndex}function requireCredentials(){
+if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.
+push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function runCancellably(id,obtain,hold){requireCredentials();
+const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id]={cancellation,result};try{return hold(await result)}finally{delete pending2[id]}}
+function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;const spec=unpackSpec(packed);return runCancellably(id,cancellation=>obtain(
+spec,cancellation),grant=>{startRenewer(id,spec,grant,{page,index});return{name:grant.name,token:grant.token,slot:grant.slot,offeredProxy:offerProxy()}})}function startRenewer(id,spec,grant,cell){
+const renewer=new LeaseRenewer(context,spec,grant,cell,{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(
+error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held[id]=renewer}function startFixedLease(id,duration,grant,owner){return held[id]=
+new FixedLease(storedLease(context,grant,owner),duration,{onLost:reason=>post({id,lost:reason}),onEnded(){takeLease(id);post({id,isReleased:true})}})}function takeLease(id){
+const renewer=held[id];delete held[id];return renewer}function releaseLease(id,failed,first){const taken=takenReleases.get(id);takenReleases.delete(id);const lease=takeLease(
+id);if(!lease)return taken??Promise.resolve(false);return lease instanceof FixedLease?lease.release(first):lease.release(failed,first)}function cancel(id){const call=pending2[id];
 call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(
 context,spec,cancellation,message.first).acquire()),withdraw:async({spec,first,response})=>new AcquireRequest(context,spec,new Cancellation,first).withdraw(response),
-attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),lockFixed:({id,spec})=>runCancellably(id,cancellation=>new AcquireRequest(
-context,spec,cancellation).acquire(),grant=>{const lease=new FixedLease(storedLease(context,grant,spec.owner),spec.firstTtl,{onLost:reason=>post({id,lost:reason}),
-onEnded(){takeLease(id);post({id,isReleased:true})}});held[id]=lease;return{token:grant.token,validUntil:lease.validUntil}}),async extend({lease:id,name,duration}){
-const lease=held[id];if(!(lease instanceof FixedLease))throw lostError(name,"it expired",0);await lease.extend(duration);return lease.validUntil},release({lease,
-failed,validUntil,first}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed \\
-the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT-(first?.failure?.details.isTimeout?CALL_TIMEOUT:0));const settle=wasHeld=>resolve(
-wasHeld||validUntil!==null&&clock.now()>=validUntil);const released=releaseLease(lease,failed,first).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.
-delete(released)});if(failed)failedReleases.add(released);if(first)cleanup.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({
-lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};
-const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();
-return revoke(context,revocation)},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(
-done,0)}};function requireLease(renewer){if(!(renewer instanceof LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}
-async function handle(message){if(message.cancel)return cancel(message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.
-lease])directLeases.claim(message.lease);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
-error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)
-handle(next.message)});
+attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),lockFixed:({id,spec,first})=>runCancellably(id,cancellation=>new AcquireRequest(
+context,spec,cancellation,first).acquire(),grant=>{const{validUntil}=startFixedLease(id,spec.firstTtl,grant,spec.owner);return{token:grant.token,validUntil,isHold:grant.
+holdEnd!==void 0,offeredProxy:offerProxy()}}),async extend({lease:id,name,duration}){const lease=held[id];if(!(lease instanceof FixedLease))throw lostError(name,
+"it expired",0);await lease.extend(duration);return lease.validUntil},release({lease,failed,validUntil,first}){return new Promise((resolve,reject)=>{const timer=setTimeout(
+()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT-(first?.
+failure?.details.isTimeout?CALL_TIMEOUT:0));const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.now()>=validUntil);const released=releaseLease(lease,
+failed,first).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});if(failed)failedReleases.add(released);if(first)cleanup.add(
+released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){
+requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),
+options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();return revoke(context,revocation)},async flush({done}){
+await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!(renewer instanceof
+LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){if(message.cancel)return cancel(
+message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.lease])directLeases.claim(message.lease);try{post({id:message.
+id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{handle(first);for(let count=0,
+next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
 `;

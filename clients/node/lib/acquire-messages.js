@@ -1,27 +1,17 @@
 // Builds acquire requests and parses their responses, for both threads.
 
-import { randomFillSync } from "node:crypto";
-
 import { leaseExpiry } from "./deadline.js";
 import { Unavailable, contendedError } from "./errors.js";
+import { randomId } from "./random.js";
 import { formatDuration, parseDuration } from "./response.js";
 
 /** @import { Clock } from "./clock.js" */
 /** @import { Grant, LockSpec, Message } from "./types.js" */
 
-const REQUEST_ID_BYTES = 16;
+/** The longest wait of one request, which is below default timeouts such as Envoy's 15 s. */
+export const MAX_REQUEST_WAIT = 10_000;
 
-/** Random bytes for request IDs. Each call to the generator is slow, whatever its size. */
-const randomPool = Buffer.alloc(256 * REQUEST_ID_BYTES);
-let randomPoolOffset = randomPool.length;
-
-export function newRequestId() {
-  if (randomPoolOffset === randomPool.length) {
-    randomFillSync(randomPool);
-    randomPoolOffset = 0;
-  }
-  return randomPool.toString("base64", randomPoolOffset, randomPoolOffset += REQUEST_ID_BYTES);
-}
+export const newRequestId = () => randomId("base64");
 
 /**
  * Returns the request of a first attempt that does not wait.
@@ -30,7 +20,7 @@ export function newRequestId() {
 export function firstRequest(spec, requestId) {
   const { name, and, subtree, shared, owner, reason, ttl, firstTtl, atMostEvery, slots, notice } = spec;
   // Old proxies would silently ignore these options, but they reject this mode.
-  const exclusiveMode = and?.length || subtree || atMostEvery > 0 ? "LOCK_MODE_ALL" : undefined;
+  const exclusiveMode = and?.length || subtree || (atMostEvery > 0 && !spec.isFixed) ? "LOCK_MODE_ALL" : undefined;
   /** @type {Message} */
   const message = {
     name, moreNames: and, subtree, mode: shared ? "LOCK_MODE_SHARED" : exclusiveMode, owner, reason,

@@ -2,7 +2,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { firstRequest, newRequestId, parseContended, parseGrant } from "./acquire-messages.js";
+import { MAX_REQUEST_WAIT, firstRequest, newRequestId, parseContended, parseGrant } from "./acquire-messages.js";
 import { Invalid } from "./errors.js";
 import { RETRY_TIMEOUT, backoff } from "./failover.js";
 import { CALL_TIMEOUT } from "./proxy.js";
@@ -13,8 +13,6 @@ import { failureDetails, formatDuration } from "./response.js";
 /** @import { CallOptions, RedlockProxy, Reply } from "./proxy.js" */
 /** @import { Context, FirstAttempt, Grant, LockSpec, Message } from "./types.js" */
 
-/** The longest wait of one request, which is below default timeouts such as Envoy's 15 s. */
-const MAX_REQUEST_WAIT = 10_000;
 /** The wait of a request that also tests the proxy's quorum. It ends before a health check. */
 const TRIAL_WAIT = 1_500;
 /** The largest `furtherWait`. A proxy treats this value, ten years, as no time limit. */
@@ -77,7 +75,7 @@ export class AcquireRequest {
     if (!previous) return;
 
     this.#attempt = 1;
-    if (previous.failure?.details.isTimeout) this.#waitDeadline -= CALL_TIMEOUT;
+    this.#waitDeadline -= Math.max(previous.waited ?? 0, previous.failure?.details.isTimeout ? CALL_TIMEOUT : 0);
     if (previous.mayHaveRun) this.#unanswered.set(context.proxies.at(previous.proxy), Promise.resolve(false));
   }
 
@@ -114,6 +112,7 @@ export class AcquireRequest {
       if ("lockId" in result) return result;
       // Each proxy has its own wait queue, so stay at this one.
       first = result.proxy;
+      this.#previous = undefined;
       this.#wasContended = true;
       const delay = clock.now() - result.sent >= MIN_QUEUED_TIME ? 0 : backoff(result.error.retryAfter);
       if (clock.now() + delay >= this.#waitDeadline) throw result.error;

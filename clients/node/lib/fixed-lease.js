@@ -7,7 +7,7 @@
 import { Lost } from "./errors.js";
 import { RETRY_TIMEOUT } from "./failover.js";
 
-/** @import { FixedLeaseObserver, LockSpec, StoredLease } from "./types.js" */
+/** @import { FirstAttempt, FixedLeaseObserver, LockSpec, StoredLease } from "./types.js" */
 
 /** The shortest TTL, in milliseconds. A shorter lease could expire before its grant arrives. */
 const MIN_TTL = 100;
@@ -30,8 +30,9 @@ const withoutDrift = (duration) => duration * 0.99 - 2;
  */
 export function fixedSpec([name, ...and], duration, wait, owner) {
   const firstTtl = Math.max(duration, MIN_TTL);
-  const common = { name, owner, firstTtl, wait, notice: 0, slots: 1, atMostFor: Infinity, isFixed: true };
-  return and.length > 0 ? { ...common, and, ttl: firstTtl, atMostEvery: 0 } : { ...common, ttl: MIN_TTL, atMostEvery: firstTtl };
+  /** @type {LockSpec} */
+  const spec = { name, owner, ttl: MIN_TTL, firstTtl, wait, notice: 0, slots: 1, atMostEvery: firstTtl, atMostFor: Infinity, isFixed: true };
+  return and.length > 0 ? { ...spec, and, ttl: firstTtl, atMostEvery: 0 } : spec;
 }
 
 export class FixedLease {
@@ -87,12 +88,15 @@ export class FixedLease {
     }
   }
 
-  /** Releases the lease, and resolves to whether it was held. */
-  async release() {
+  /**
+   * Releases the lease, and resolves to whether it was held.
+   * @param {FirstAttempt} [previous] the main thread's attempt
+   */
+  async release(previous) {
     this.stop();
     // A release that is retried, or ends after the expiry, cannot detect the loss by itself.
     const wasLost = this.#isLost;
-    return await this.#stored.release(this.#storedUntil) && !wasLost;
+    return await this.#stored.release(this.#storedUntil, previous) && !wasLost;
   }
 
   /** Leaves the lease to expire. */

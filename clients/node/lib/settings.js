@@ -33,6 +33,7 @@ function user() {
 
 /** Returns `label` and `suffix` as a valid owner label. Only `label` is cleaned and truncated. */
 export function ownerLabel(/** @type {string} */ label, suffix = "") {
+  if (label.length + suffix.length <= MAX_OWNER_BYTES && /^[ -:<-~]*$/.test(label)) return label + suffix;
   const bytes = Buffer.from(label.replace(/[\p{C};]/gu, ""));
   return bytes.subarray(0, MAX_OWNER_BYTES - suffix.length).toString().replace(/\ufffd+$/, "") + suffix;
 }

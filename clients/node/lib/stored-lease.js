@@ -52,9 +52,9 @@ export function storedLease(context, { name, lockId, expiry, holdEnd }, owner) {
   }
 
   /** @type {StoredLease["release"]} */
-  async function releaseWithHold(storedUntil) {
+  async function releaseWithHold(storedUntil, previous) {
     let hasEnded = false;
-    const wasHeld = await release(context, { name, lockId, expiry: storedUntil, onNotHeld: () => { hasEnded = true; } });
+    const wasHeld = await release(context, { name, lockId, expiry: storedUntil, onNotHeld: () => { hasEnded = true; } }, previous);
     if (!hasEnded || holdEnd === undefined || !owner) return wasHeld;
 
     // A quarantine ends the lease, but leaves its hold on the name.

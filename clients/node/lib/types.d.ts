@@ -41,7 +41,7 @@ export interface LockSpec {
   isFixed?: boolean;
 }
 
-export type RenewalSpec = Pick<LockSpec, "ttl" | "notice" | "atMostEvery" | "atMostFor">;
+export type RenewalSpec = Pick<LockSpec, "ttl" | "notice" | "atMostEvery" | "atMostFor" | "isFixed">;
 
 /** An attempt of the main thread that got no clean answer, and that the worker continues. */
 export interface FirstAttempt {
@@ -50,6 +50,8 @@ export interface FirstAttempt {
   /** Whether the attempt may have acquired or released the lock. */
   mayHaveRun: boolean;
   requestId?: string;
+  /** The part of an acquire's wait that has passed, in milliseconds. */
+  waited?: number;
   /** Absent if the attempt gives no reason to leave the proxy. */
   failure?: { error: SerializedError; details: FailureDetails };
 }
@@ -102,7 +104,7 @@ export interface StoredLease {
   at(instant: number, callback: () => void): () => void;
   /** Resolves to the new expiry, or rejects with `Lost`. */
   renew(ttl: number, retryUntil: number): Promise<number>;
-  release(storedUntil: number): Promise<boolean>;
+  release(storedUntil: number, previous?: FirstAttempt): Promise<boolean>;
 }
 
 export interface FixedLeaseObserver {

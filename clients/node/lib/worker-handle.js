@@ -13,7 +13,7 @@ import { startWorker } from "./start-worker.js";
 /** @import { ClientOptions } from "../index.cjs" */
 /** @import { DeadlineCell } from "./deadline.js" */
 /** @import { DirectLease } from "./direct/calls.js" */
-/** @import { Backend, Credentials, FirstAttempt, FixedLeaseObserver, LockSpec, Message } from "./types.js" */
+/** @import { Backend, Credentials, FirstAttempt, FixedLeaseHandle, FixedLeaseObserver, LockSpec, Message } from "./types.js" */
 
 /**
  * A call that is not complete.
@@ -22,7 +22,7 @@ import { startWorker } from "./start-worker.js";
  * @property {(outcome: Message) => void} settle takes the worker's message, or `{ thrown }`
  * @property {Promise<Message>} settled
  * @property {DeadlineCell} [cell] the cell that the worker received with an acquire
- * @property {string} [releasedName] the name of the lock, or `ANY_NAME`, if the call is a release
+ * @property {string} [name] the name of the lock, or `ANY_NAME`, if the call releases it or may wait for it
  */
 
 /** The tasks that closing the client, or exiting, cancels. */
@@ -54,11 +54,13 @@ export class WorkerHandle {
   /** @type {DirectCalls | undefined} */
   #direct;
   /**
-   * The names that the worker is releasing, each with the ID of its latest release. A direct acquire
-   * would overtake such a release.
+   * The names that the worker is releasing or waiting for, each with the ID of its latest call. A
+   * direct acquire would overtake such a call.
    * @type {Map<string, number>}
    */
-  #releasing = new Map();
+  #namesAtWorker = new Map();
+  /** The longest TTL that a fixed lease is known to get without a long hold. */
+  #maxFixedTtl = 0;
   #lastId = 0;
   /**
    * The latest deadline cell that the current worker has received.
@@ -91,9 +93,13 @@ export class WorkerHandle {
   /** @type {Backend["lock"]} */
   lock(spec, signal) {
     if (signal) return this.#lockCancellably(spec, signal);
-    const mayOvertake = this.#releasing.has(spec.name) || this.#releasing.has(ANY_NAME);
-    if (this.#direct && isPlain(spec) && !mayOvertake) return this.#lockDirectly(this.#direct, spec);
+    if (this.#direct && isPlain(spec) && !this.#mayOvertake(spec)) return this.#lockDirectly(this.#direct, spec);
     return this.#startLease(++this.#lastId, "lock", spec);
+  }
+
+  /** @param {LockSpec} spec */
+  #mayOvertake({ name }) {
+    return this.#namesAtWorker.size > 0 && (this.#namesAtWorker.has(name) || this.#namesAtWorker.has(ANY_NAME));
   }
 
   /** @type {(direct: DirectCalls, spec: LockSpec) => Promise<HeldLock>} */
@@ -120,25 +126,38 @@ export class WorkerHandle {
   /** @type {Backend["lockFixed"]} */
   async lockFixed(spec, observer) {
     const id = ++this.#lastId;
-    const grant = unwrap(await this.#send({ id, task: "lockFixed", spec }, (response) => {
-      this.#fixedLeases.set(id, observer);
-      return response;
-    }));
-    return {
-      token: grant.token,
-      validFor: () => grant.validUntil - this.#clock.now(),
-      extend: async (duration) => { grant.validUntil = await this.#call({ task: "extend", lease: id, name: spec.name, duration }); },
-      release: async () => this.#fixedLeases.delete(id) && this.#releaseFixed(id),
-    };
+    const canBeDirect = !spec.and && spec.firstTtl <= this.#maxFixedTtl && !this.#mayOvertake(spec);
+    const direct = canBeDirect ? this.#direct : undefined;
+    if (!direct) this.#prepareWorker();
+
+    const call = this.#expect(id, "lockFixed", (grant) => this.#addFixedLease(id, spec, observer, grant));
+    if (spec.wait > 0) call.name = spec.name;
+    if (direct) direct.acquire(id, spec);
+    else this.#post({ id, task: "lockFixed", spec });
+    return unwrap(await call.settled);
   }
 
-  /** @param {number} lease */
-  async #releaseFixed(lease) {
-    const id = ++this.#lastId;
-    const call = this.#expect(id, "release", identity);
-    call.releasedName = ANY_NAME;
-    this.#post({ id, task: "release", lease, validUntil: null });
-    return unwrap(await call.settled);
+  /** @type {(id: number, spec: LockSpec, observer: FixedLeaseObserver, grant: Message) => FixedLeaseHandle} */
+  #addFixedLease(id, { name, and, firstTtl }, observer, { token, validUntil, direct, isHold, offeredProxy }) {
+    if (offeredProxy !== undefined) this.#direct?.pool.offer(offeredProxy);
+    if (!isHold) this.#maxFixedTtl = Math.max(this.#maxFixedTtl, firstTtl);
+    else if (firstTtl <= this.#maxFixedTtl) this.#maxFixedTtl = 0;
+
+    this.#fixedLeases.set(id, observer);
+    return {
+      token,
+      validFor: () => validUntil - this.#clock.now(),
+      extend: async (duration) => {
+        // The worker takes the lease when it reads this task.
+        direct = undefined;
+        validUntil = await this.#call({ task: "extend", lease: id, name, duration });
+      },
+      release: async () => {
+        if (!this.#fixedLeases.delete(id)) return false;
+        const end = direct && this.#clock.now() < validUntil ? validUntil : null;
+        return unwrap(await this.#startRelease(id, and ? ANY_NAME : name, false, end, direct));
+      },
+    };
   }
 
   /** @type {Backend["attach"]} */
@@ -193,6 +212,7 @@ export class WorkerHandle {
     const cell = this.#postAcquire(id, task, spec, lockId);
     const call = this.#expectLease(id, task, spec);
     call.cell = cell;
+    if (call.name) this.#namesAtWorker.set(call.name, id);
     return unwrap(await call.settled);
   }
 
@@ -217,6 +237,7 @@ export class WorkerHandle {
       const hasOneName = task === "lock" && !spec.and?.length && !spec.subtree;
       return this.#addLease(id, spec, deadline, hasOneName ? spec.name : ANY_NAME, response);
     });
+    if (spec.wait > 0) call.name = spec.name;
     return call;
   }
 
@@ -227,30 +248,29 @@ export class WorkerHandle {
 
     // Check the validity on this thread, because the lease can end before the worker reads this.
     const validUntil = deadline.isLost ? null : deadline.end;
-    const task = { id: ++this.#lastId, task: "release", lease, failed: Boolean(failed), validUntil };
-    const call = this.#expect(task.id, task.task, identity);
-    call.releasedName = name;
-    if (direct && this.#direct && validUntil !== null) this.#direct.release(task, direct);
-    else this.#post(task);
-    return unwrap(await call.settled);
+    return unwrap(await this.#startRelease(lease, name, failed, validUntil, direct));
   }
 
-  /** @param {Message} message a request without an ID */
-  async #call(message) {
-    message.id = ++this.#lastId;
-    return unwrap(await this.#send(message, identity));
+  /** @type {(lease: number, name: string, failed: boolean, validUntil: number | null, direct?: DirectLease) => Promise<Message>} */
+  #startRelease(lease, name, failed, validUntil, direct) {
+    const task = { id: ++this.#lastId, task: "release", lease, failed: Boolean(failed), validUntil };
+    const call = this.#expect(task.id, task.task, identity);
+    call.name = name;
+    if (direct && this.#direct && validUntil !== null) this.#direct.release(task, direct);
+    else this.#post(task);
+    return call.settled;
   }
 
   /**
    * Sends a request to the worker at once, so that it proceeds even if the caller then blocks the
    * event loop.
-   * @param {Message} message
-   * @param {(response: any) => any} convert
+   * @param {Message} message a request without an ID
    */
-  #send(message, convert) {
+  async #call(message) {
+    message.id = ++this.#lastId;
     this.#prepareWorker();
     this.#post(message);
-    return this.#expect(message.id, message.task, convert).settled;
+    return unwrap(await this.#expect(message.id, message.task, identity).settled);
   }
 
   /** Starts the worker, and sends the queued direct calls, which its next task must not overtake. */
@@ -261,8 +281,8 @@ export class WorkerHandle {
 
   /** @param {Message} message */
   #post(message) {
-    const name = this.#calls.get(message.id)?.releasedName;
-    if (name) this.#releasing.set(name, message.id);
+    const name = this.#calls.get(message.id)?.name;
+    if (name) this.#namesAtWorker.set(name, message.id);
     this.#worker?.postMessage(message);
   }
 
@@ -279,13 +299,13 @@ export class WorkerHandle {
     const settled = new Promise((resolve) => {
       settle = (outcome) => {
         this.#calls.delete(id);
-        if (call.releasedName && this.#releasing.get(call.releasedName) === id) this.#releasing.delete(call.releasedName);
+        if (call.name && this.#namesAtWorker.get(call.name) === id) this.#namesAtWorker.delete(call.name);
         if (this.#calls.size === 0) this.#worker?.unref();
         resolve(outcome.error || "thrown" in outcome ? outcome : { result: convert(outcome.response) });
       };
     });
     /** @type {PendingCall} */
-    const call = { task, settle, settled, cell: undefined, releasedName: undefined };
+    const call = { task, settle, settled, cell: undefined, name: undefined };
     this.#calls.set(id, call);
     return call;
   }
@@ -330,7 +350,9 @@ export class WorkerHandle {
       post: (message) => this.#post(message),
       postAcquire: (id, spec, first) => {
         const call = this.#calls.get(id);
-        if (call) call.cell = this.#postAcquire(id, "lock", spec, undefined, first);
+        if (!call) return;
+        if (spec.isFixed) this.#post({ id, task: "lockFixed", spec, first });
+        else call.cell = this.#postAcquire(id, "lock", spec, undefined, first);
       },
     });
     const removeExitHook = onProcessExit((done) => {

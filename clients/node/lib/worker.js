@@ -77,7 +77,7 @@ let hasLoadedCredentials = false;
 let hasOfferedProxy = false;
 
 const directLeases = new DirectLeaseWatcher(context, {
-  hold: startRenewer,
+  hold: (id, spec, grant, cell) => (spec.isFixed ? startFixedLease(id, spec.ttl, grant) : startRenewer(id, spec, grant, cell)),
   release(id, first) {
     const released = releaseLease(id, false, first);
     cleanup.add(released);
@@ -159,6 +159,17 @@ function startRenewer(id, spec, grant, cell) {
   held[id] = renewer;
 }
 
+/** @type {(id: number, duration: number, grant: Grant, owner?: string) => FixedLease} */
+function startFixedLease(id, duration, grant, owner) {
+  return (held[id] = new FixedLease(storedLease(context, grant, owner), duration, {
+    onLost: (reason) => post({ id, lost: reason }),
+    onEnded() {
+      takeLease(id);
+      post({ id, isReleased: true });
+    },
+  }));
+}
+
 /**
  * Removes a lease from `held`. Returns `undefined` if it was released at its maximum hold.
  * @param {number} id
@@ -173,7 +184,9 @@ function takeLease(id) {
 function releaseLease(id, failed, first) {
   const taken = takenReleases.get(id);
   takenReleases.delete(id);
-  return taken ?? takeLease(id)?.release(failed, first) ?? Promise.resolve(false);
+  const lease = takeLease(id);
+  if (!lease) return taken ?? Promise.resolve(false);
+  return lease instanceof FixedLease ? lease.release(first) : lease.release(failed, first);
 }
 
 /** @param {number} id */
@@ -192,16 +205,9 @@ const tasks = {
 
   attach: (message) => startLease(message, (spec, cancellation) => attachLease(context, spec, message.lockId, cancellation)),
 
-  lockFixed: ({ id, spec }) => runCancellably(id, (cancellation) => new AcquireRequest(context, spec, cancellation).acquire(), (grant) => {
-    const lease = new FixedLease(storedLease(context, grant, spec.owner), spec.firstTtl, {
-      onLost: (reason) => post({ id, lost: reason }),
-      onEnded() {
-        takeLease(id);
-        post({ id, isReleased: true });
-      },
-    });
-    held[id] = lease;
-    return { token: grant.token, validUntil: lease.validUntil };
+  lockFixed: ({ id, spec, first }) => runCancellably(id, (cancellation) => new AcquireRequest(context, spec, cancellation, first).acquire(), (grant) => {
+    const { validUntil } = startFixedLease(id, spec.firstTtl, grant, spec.owner);
+    return { token: grant.token, validUntil, isHold: grant.holdEnd !== undefined, offeredProxy: offerProxy() };
   }),
 
   async extend({ lease: id, name, duration }) {

@@ -8,7 +8,8 @@ import { describe, test } from "node:test";
 
 import { Contended, NotAllowed, Unavailable } from "../index.js";
 import { isDirect, warmUp } from "./direct.js";
-import { DEFAULT_HANDLERS, HANG, granted, refused } from "./mock.js";
+import { DEFAULT_HANDLERS, HANG, granted, invalidField, refused } from "./mock.js";
+import { ExecutionError, Redlock } from "./redlock/packages.js";
 import { certificate, client, failure, folder, mock, script, until } from "./support.js";
 
 const NOT_HELD = { outcome: "RELEASE_OUTCOME_NOT_HELD" };
@@ -102,6 +103,52 @@ for (const [fault, Acquire] of Object.entries({ "a timeout": () => HANG, "an err
   });
 }
 
+test("a waiter's first attempt is a direct batch, and the worker continues its wait", async (t) => {
+  const proxy = await proxyWith(t, { Acquire: () => ({ contended: {} }) });
+  const locks = await busyClient(t, [proxy]);
+
+  await locks.using("a", { wait: Infinity }, () => {});
+
+  const [first, second] = acquires(proxy);
+  assert.deepEqual([first.path.endsWith("/CallBatch"), first.message.wait, isDirect(second)], [true, "10.000s", false]);
+  assert.equal(second.message.requestId, first.message.requestId);
+});
+
+test("the drop-in's direct calls", async (t) => {
+  const proxy = await mock(t);
+  const redlock = new Redlock([{}], { stage: "redlockd", namespace: "shop", client: client([proxy]) });
+  const lockDirectly = () => until("a direct acquire", async () => {
+    const lock = await redlock.acquire(["a"], 60_000);
+    return isDirect(proxy.callsTo("Acquire").at(-1)) && lock;
+  });
+
+  await t.test("include the release", () => until("a direct release", async () => {
+    await (await lockDirectly()).release();
+    return proxy.callsTo("Release").some(isDirect);
+  }));
+
+  await t.test("leave a shortened lock to the worker", async () => {
+    const before = proxy.callsTo("Release").length;
+    await (await lockDirectly()).extend(100);
+    await until("the release", () => proxy.callsTo("Release").length > before);
+  });
+
+  await t.test("report a lost lock", async () => {
+    proxy.handlers.Release = () => NOT_HELD;
+    await assert.rejects((await lockDirectly()).release(), ExecutionError);
+  });
+
+  await t.test("give way to long holds when the maximum TTL is lowered", async () => {
+    await lockDirectly();
+    proxy.handlers.Acquire = ({ holdFor }) => (holdFor ? granted({ holdFor }) : invalidField("ttl"));
+    await redlock.acquire(["a"], 60_000);
+    const before = proxy.calls.length;
+
+    await redlock.acquire(["a"], 60_000);
+    assert.ok(!proxy.calls.slice(before).some(isDirect));
+  });
+});
+
 test("a grant that arrives after its timeout is released", async (t) => {
   const proxy = await proxyWith(t, { Acquire: (message, { socket }) => once(socket, "end").then(() => grant(message)) });
   const locks = await busyClient(t, [proxy]);
@@ -140,7 +187,7 @@ test("a new lease can be downgraded, detached and lost", async (t) => {
   assert.match((await until("the loss", () => signal.reason)).message, /revoked/);
 });
 
-for (const [kind, name, options] of [["the same name", "a", { wait: 1 }], ["several names", "b", { and: ["a"] }], ["a subtree", "b", { subtree: true }]]) {
+for (const [kind, name, options] of [["the same name", "a", { atMostFor: 60_000 }], ["several names", "b", { and: ["a"] }], ["a subtree", "b", { subtree: true }]]) {
   test(`an acquire does not overtake the worker's release of ${kind}`, async (t) => {
     const proxy = await proxyWith(t);
     const locks = await busyClient(t, [proxy]);

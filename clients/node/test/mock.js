@@ -35,6 +35,7 @@ export async function runCallBatch({ calls }, run) {
   const results = calls.map(async (call) => {
     const [[kind, message]] = Object.entries(call);
     const response = await run(kind === "acquire" ? "Acquire" : "Release", message);
+    if (response.contended && parseFloat(message.wait) > 0) return { mustQueue: {} };
     if (!response.http) return { [kind]: response };
     const { code, message: text, details } = response.json;
     return { failed: { code: STATUS_CODES[code], message: text, field: details[0]?.debug.fieldViolations[0].field } };

@@ -4,12 +4,12 @@
 
 import { scheduler } from "node:timers/promises";
 
-import { firstRequest, newRequestId, parseContended, parseGrant } from "../acquire-messages.js";
+import { MAX_REQUEST_WAIT, firstRequest, newRequestId, parseContended, parseGrant } from "../acquire-messages.js";
 import { readToken } from "../credentials.js";
 import { Deadline } from "../deadline.js";
 import { Invalid, serializeError } from "../errors.js";
 import { CALL_BATCH_PATH, METHOD_PATHS } from "../proxy.js";
-import { decodeBatchResponse, decodeResponse, failureDetails } from "../response.js";
+import { decodeBatchResponse, decodeResponse, failureDetails, formatDuration } from "../response.js";
 import { LEASES_PER_PAGE, STATE, advance, newLeasePage } from "./ownership.js";
 import { DirectPool } from "./pool.js";
 
@@ -28,7 +28,7 @@ const MAX_BATCH_CALLS = 32;
 const MIN_TTL = 1_000;
 
 /** @typedef {{ lockId: string, proxy: number, states: Int8Array, index: number }} DirectLease */
-/** @typedef {{ id: number, request: Message, spec: LockSpec }} AcquireCall */
+/** @typedef {{ id: number, request: Message, spec: LockSpec, startedAt: number }} AcquireCall */
 /** @typedef {{ id: number, request: Message, lease: DirectLease, task: Message }} ReleaseCall */
 /** @typedef {AcquireCall | ReleaseCall} Call */
 /** @typedef {{ connection: DirectConnection, proxy: number, calls: Call[] }} DirectBatch */
@@ -42,18 +42,25 @@ const MIN_TTL = 1_000;
  */
 
 /** @param {LockSpec} spec */
-export function isPlain({ ttl, wait, slots, atMostEvery, atMostFor, shared, and, subtree, owner, reason = "" }) {
+export function isPlain({ ttl, slots, atMostEvery, atMostFor, shared, and, subtree, owner, reason = "" }) {
   const isExclusive = slots === 1 && !shared && and === undefined && subtree === undefined;
   const hasHoldLimit = atMostEvery > 0 || atMostFor < Infinity;
-  return isExclusive && !hasHoldLimit && wait === 0 && ttl >= MIN_TTL && typeof owner === "string" && typeof reason === "string";
+  return isExclusive && !hasHoldLimit && ttl >= MIN_TTL && typeof owner === "string" && typeof reason === "string";
 }
 
 /** @param {Call} call */
 const kind = (call) => ("spec" in call ? "acquire" : "release");
 
+/**
+ * Returns whether calls need no `CallBatch`. In one, the proxy responds at once to an acquire that
+ * may wait, and does not count a held lock as a refusal.
+ * @param {Call[]} calls
+ */
+const isSingle = (calls) => calls.length === 1 && !calls[0].request.wait;
+
 /** @param {Call[]} calls */
 function encode(calls) {
-  if (calls.length === 1) return { path: METHOD_PATHS["spec" in calls[0] ? "Acquire" : "Release"], message: calls[0].request };
+  if (isSingle(calls)) return { path: METHOD_PATHS["spec" in calls[0] ? "Acquire" : "Release"], message: calls[0].request };
   const items = calls.map((call) => ("spec" in call ? { acquire: call.request } : { release: call.request }));
   return { path: CALL_BATCH_PATH, message: { calls: items } };
 }
@@ -67,11 +74,11 @@ function decode(calls, outcome, token) {
   if (!("status" in outcome)) return calls.map(() => (outcome instanceof Error ? outcome : new Error(String(outcome))));
   const requests = calls.map(({ request }) => request);
   try {
-    if (calls.length === 1) return [decodeResponse(outcome, requests, token)];
+    if (isSingle(calls)) return [decodeResponse(outcome, requests, token)];
     const { results } = decodeBatchResponse(outcome, requests, token);
-    return calls.map((call, index) => (results[index] instanceof Error ? results[index] : results[index][kind(call)] ?? {}));
+    return calls.map((call, index) => (results[index] instanceof Error ? results[index] : results[index][kind(call)] ?? { mustQueue: results[index].mustQueue }));
   } catch (error) {
-    const isRejected = calls.length > 1 && (error instanceof Invalid || failureDetails(error).isMethodRejected);
+    const isRejected = !isSingle(calls) && (error instanceof Invalid || failureDetails(error).isMethodRejected);
     return isRejected ? undefined : calls.map(() => /** @type {Error} */ (error));
   }
 }
@@ -107,8 +114,14 @@ export class DirectCalls {
    */
   acquire(id, spec) {
     const batch = this.#openBatch();
-    if (batch) this.#add(batch, { id, request: firstRequest(spec, newRequestId()), spec });
-    else this.#owner.postAcquire(id, spec);
+    if (!batch) return this.#owner.postAcquire(id, spec);
+
+    const call = { id, request: firstRequest(spec, newRequestId()), spec, startedAt: 0 };
+    if (spec.wait > 0) {
+      call.request.wait = formatDuration(Math.min(Math.ceil(spec.wait), MAX_REQUEST_WAIT));
+      call.startedAt = this.#clock.now();
+    }
+    this.#add(batch, call);
   }
 
   /**
@@ -239,7 +252,9 @@ export class DirectCalls {
 
   /** @type {(call: AcquireCall, proxy: number, sent: number, response: Message) => AnnouncedGrant | void} */
   #onAcquireResponse(call, proxy, sent, response) {
-    const { name, ttl, notice } = call.spec;
+    if (response.mustQueue) return this.#handOver(call, { proxy, mayHaveRun: false });
+
+    const { name, firstTtl: ttl, notice, isFixed } = call.spec;
     let grant;
     try {
       if (response.contended) return this.#owner.settle(call.id, { error: serializeError(parseContended(name, response.contended)) });
@@ -251,8 +266,13 @@ export class DirectCalls {
 
     const { lockId, token, slot, expiry } = grant;
     const index = this.#nextIndex++;
-    const deadline = Deadline.from(this.#clock, notice, expiry, { page: this.#page.deadlines, index });
     const direct = { lockId, proxy, states: this.#page.states, index };
+    if (isFixed) {
+      this.#owner.settle(call.id, { response: { token, validUntil: expiry, direct } });
+      return [name, lockId, ttl, notice, Math.floor(expiry), true];
+    }
+
+    const deadline = Deadline.from(this.#clock, notice, expiry, { page: this.#page.deadlines, index });
     this.#owner.settle(call.id, { response: { name, token, slot, deadline, direct } });
     return [name, lockId, ttl, notice, Math.floor(expiry)];
   }
@@ -271,6 +291,9 @@ export class DirectCalls {
   /** @type {(call: Call, proxy: number, error: Error) => void} */
   #onError(call, proxy, error) {
     const details = failureDetails(error);
+    // The worker falls back on a long hold if the maximum TTL has been lowered.
+    if ("spec" in call && call.spec.isFixed && details.field === "ttl") return this.#handOver(call, { proxy, mayHaveRun: false });
+
     const mayHaveRun = "spec" in call ? !details.isResponse : !details.isRateLimited;
     this.#fail(call, { proxy, mayHaveRun, failure: { error: { ...serializeError(error), fields: {} }, details } });
   }
@@ -283,8 +306,11 @@ export class DirectCalls {
 
   /** @type {(call: Call, first?: FirstAttempt) => void} */
   #handOver(call, first) {
-    if ("lease" in call) this.#owner.post({ ...call.task, first });
-    else if (!this.#isClosed) this.#owner.postAcquire(call.id, call.spec, first && { ...first, requestId: call.request.requestId });
+    if ("lease" in call) return this.#owner.post({ ...call.task, first });
+    if (this.#isClosed) return;
+
+    const waited = Math.min(this.#clock.now() - call.startedAt, call.spec.wait);
+    this.#owner.postAcquire(call.id, call.spec, first && { ...first, requestId: call.request.requestId, waited });
   }
 
   /** @type {(call: AcquireCall, proxy: number, response?: Message) => void} */

@@ -22,7 +22,7 @@ export const LEASES_PER_PAGE = 256;
  * @property {LeasePage} [page] omitted if it is that of the previous announcement
  */
 
-/** @typedef {[name: string, lockId: string, ttl: number, notice: number, expiry: number]} AnnouncedGrant */
+/** @typedef {[name: string, lockId: string, ttl: number, notice: number, expiry: number, isFixed?: boolean]} AnnouncedGrant */
 
 /** @returns {LeasePage} */
 export function newLeasePage() {

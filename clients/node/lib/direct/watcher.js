@@ -89,8 +89,8 @@ export class DirectLeaseWatcher {
   /** @type {(entry: Entry, offset: number) => void} */
   #hold(entry, offset) {
     const { ids, grants, proxy, sent, start } = entry.announcement;
-    const [name, lockId, ttl, notice, expiry] = (entry.grants ??= JSON.parse(grants))[offset];
-    const spec = { ttl, notice, atMostEvery: 0, atMostFor: Infinity };
+    const [name, lockId, ttl, notice, expiry, isFixed] = (entry.grants ??= JSON.parse(grants))[offset];
+    const spec = { ttl, notice, atMostEvery: 0, atMostFor: Infinity, isFixed };
     // Only the main thread needs the token.
     const grant = { name, lockId, token: 0, slot: 0, sent, expiry, proxy: this.#context.proxies.at(proxy) };
     this.#successor.hold(ids[offset], spec, grant, { page: entry.page.deadlines, index: start + offset });

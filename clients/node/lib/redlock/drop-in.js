@@ -1,10 +1,10 @@
 // The subclass of node-redlock's class that takes the locks of each stage. See `../../redlock.d.cts`.
 
-import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { defaultClient } from "../client.js";
 import { Contended, Invalid, Lost, Unavailable } from "../errors.js";
+import { randomId } from "../random.js";
 import { waitAtMost } from "../wait-at-most.js";
 import { acquireLease, releaseLease, requireLease, tryRevoke } from "./leases.js";
 import { nameMapping } from "./names.js";
@@ -80,7 +80,7 @@ export function defineRedlock(library) {
       const unique = [...new Map([...resources].map((resource) => [this.#nameOf(resource), resource])).values()];
       if (this.#stage === "both") return this.#acquireBoth(unique, duration, settings);
 
-      const lock = new library.Lock(this, unique, randomBytes(16).toString("hex"), this.#attempts(), Infinity);
+      const lock = new library.Lock(this, unique, randomId("hex"), this.#attempts(), Infinity);
       return this.#bind(lock, await this.#acquireLease(lock, duration, waitLimit(settings), settings), duration, settings);
     }
 

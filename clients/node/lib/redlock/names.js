@@ -1,13 +1,17 @@
 // Maps Redis keys to lock names. The mapping is shared with the Python client, and must never change.
 
 import { isUtf8 } from "node:buffer";
-import { createHash } from "node:crypto";
+import crypto from "node:crypto";
 
 const MAX_KEY_BYTES = 400;
 const HASH_PREFIX = "sha256:";
+const PRINTABLE_ASCII = /^[ -~]*$/;
 
-/** @param {string | Buffer} data */
-export const sha256 = (data) => createHash("sha256").update(data).digest("hex");
+/**
+ * Returns a hexadecimal hash. The faster `crypto.hash` needs Node 20.12.
+ * @param {string | Buffer} data
+ */
+export const sha256 = (data) => crypto.hash?.("sha256", data) ?? crypto.createHash("sha256").update(data).digest("hex");
 
 /** @param {unknown} key a key in any form that ioredis accepts */
 const toBytes = (key) => (Buffer.isBuffer(key) ? key : Buffer.from(String(key ?? "")));
@@ -23,10 +27,16 @@ export function nameMapping(namespace, clients) {
     .map(({ isCluster, options }) => ({ db: isCluster ? 0 : Number(options?.db ?? 0), prefix: toBytes(options?.keyPrefix) }))
     .sort((one, other) => one.db - other.db || one.prefix.compare(other.prefix));
 
+  const start = `${namespace}/${db}/`;
+  const prefixText = prefix.toString();
+
   return (/** @type {unknown} */ resource) => {
-    const key = Buffer.concat([prefix, toBytes(resource)]);
+    // Most keys need no conversion to bytes, which is slow.
+    const isAscii = typeof resource === "string" && PRINTABLE_ASCII.test(prefixText + resource);
+    const key = isAscii ? prefixText + resource : Buffer.concat([prefix, toBytes(resource)]);
     const text = key.toString();
-    const isPlain = key.length <= MAX_KEY_BYTES && isUtf8(key) && !/\p{Cc}/u.test(text) && !text.startsWith(HASH_PREFIX);
-    return `${namespace}/${db}/${isPlain ? text : HASH_PREFIX + sha256(key)}`;
+    const isPrintable = typeof key === "string" || (isUtf8(key) && !/\p{Cc}/u.test(text));
+    const isPlain = key.length <= MAX_KEY_BYTES && isPrintable && !text.startsWith(HASH_PREFIX);
+    return start + (isPlain ? text : HASH_PREFIX + sha256(key));
   };
 }
