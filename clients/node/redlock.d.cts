@@ -109,7 +109,8 @@ export class Redlock extends LibraryRedlock {
   /**
    * Locks the resources for `duration`, and waits up to `retryCount` times `retryDelay` for them.
    * Rejects with `Invalid` for more than 64 resources, for several resources beyond the proxy's
-   * `limits.max_ttl`, and for a duration beyond its `limits.max_hold`.
+   * `limits.max_ttl`, and for a duration beyond its `limits.max_hold`. It then also emits a
+   * process warning, once for each kind.
    */
   acquire(resources: string[], duration: number, settings?: Partial<Settings>): Promise<Lock>;
 

@@ -372,16 +372,18 @@ return false;throw error}}#checkUnique(key,ttlMs){const now=Date.now();for(const
 has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,
 now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var RETRY_TIMEOUT=1e4;var MIN_TTL2=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;function fixedSpec([name,...and],duration,wait,owner){
 const firstTtl=Math.max(duration,MIN_TTL2);const spec={name,owner,ttl:MIN_TTL2,firstTtl,wait,notice:0,slots:1,atMostEvery:firstTtl,atMostFor:Infinity,isFixed:true};
-return and.length>0?{...spec,and,ttl:firstTtl,atMostEvery:0}:spec}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];constructor(stored,duration,observer){
+return and.length>0?{...spec,and,ttl:firstTtl,atMostEvery:0}:spec}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];#extension;constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
-const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL2);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
-ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL2?Math.min(wanted,
-expiry):wanted}finally{this.#schedule()}}async release(previous){this.stop();const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil,previous)&&
-!wasLost}stop(){this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=
-error instanceof import_error_classes.Lost;throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel of this.#cancelTimers.
-splice(0))cancel()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
-if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
-push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
+const start=()=>this.#extendNow(duration);const extension=this.#extension=this.#extension?.then(start,start)??start();try{await extension}finally{if(this.#extension===
+extension)this.#extension=void 0}}async#extendNow(duration){const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL2);this.#unschedule();this.#latestEnd=
+Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+
+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL2?Math.min(wanted,expiry):wanted}finally{this.#schedule()}}async release(previous){this.stop();if(this.#extension)
+await this.#extension.catch(()=>{});const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil,previous)&&!wasLost}stop(){this.#isStopped=true;
+this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=error instanceof import_error_classes.Lost;
+throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel of this.#cancelTimers.splice(
+0))cancel()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));if(this.#storedUntil>=
+this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.push(at(this.#storedUntil-
+Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
 const retryUntil=Math.min(now()+RENEWAL_TIMEOUT,this.#storedUntil);const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL2),retryUntil).then(()=>void 0,
 error2=>error2);if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof import_error_classes.Lost)this.#lose("it expired or \
 was revoked");else this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){this.validUntil=-Infinity;this.#schedule();this.#observer.
@@ -479,73 +481,96 @@ this.#locks.isAvailable=value}client(options={}){return new Client({...options,[
 const spec=lockSpec("lock",name,options,"another process");checkRequest(spec,locks.limits);locks.alarms.catchUp();let granted;const waiter={spec,onGrant:entry=>{
 granted=entry},onFailure:error=>{throw error}};locks.enqueue(waiter);locks.refuse(waiter);return()=>void locks.release(granted,false)}lose(name){for(const entry of this.#locks.
 covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_promises5=require("node:timers/promises");function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
-()=>clearTimeout(timer))})}var RELEASED_BY_VALUE="released with the lock's value";var import_node_buffer=require("node:buffer");var import_node_crypto2=__toESM(require("node:crypto"),1);var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var PRINTABLE_ASCII=/^[ -~]*$/;
+()=>clearTimeout(timer))})}var MAX_KINDS=32;var kinds=new Set;function warnOnce(message){const kind2=message.replace(/\d[\d.]*\w* ?/g,"");if(kinds.has(kind2)||kinds.size===MAX_KINDS)return;
+kinds.add(kind2);process.emitWarning(message,"RedlockdWarning")}var RELEASED_BY_VALUE="released with the lock's value";var import_node_buffer=require("node:buffer");var import_node_crypto2=__toESM(require("node:crypto"),1);var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var PRINTABLE_ASCII=/^[ -~]*$/;
 var sha256=data=>import_node_crypto2.default.hash?.("sha256",data)??import_node_crypto2.default.createHash("sha256").update(data).digest("hex");var toBytes=key=>Buffer.
 isBuffer(key)?key:Buffer.from(String(key??""));function nameMapping(namespace,clients){const[{db,prefix}]=[...clients].map(({isCluster,options})=>({db:isCluster?
 0:Number(options?.db??0),prefix:toBytes(options?.keyPrefix)})).sort((one,other)=>one.db-other.db||one.prefix.compare(other.prefix));const start=`${namespace}/${db}\
 /`;const prefixText=prefix.toString();return resource=>{const isAscii=typeof resource==="string"&&PRINTABLE_ASCII.test(prefixText+resource);const key=isAscii?prefixText+
 resource:Buffer.concat([prefix,toBytes(resource)]);const text=key.toString();const isPrintable=typeof key==="string"||(0,import_node_buffer.isUtf8)(key)&&!new RegExp(
-"\\p{Cc}","u").test(text);const isPlain2=key.length<=MAX_KEY_BYTES&&isPrintable&&!text.startsWith(HASH_PREFIX);return start+(isPlain2?text:HASH_PREFIX+sha256(key))}}var held=new Map;var FAILOVER_TIMEOUT=100;var keyOf=({names,value})=>[value,...[...names].sort()].join("\n");var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;
-async function acquireLease(client2,identity2,{duration,wait,onLost}){const{backend,owner}=client2[INTERNALS]();const{names,value}=identity2;const key=keyOf(identity2);
-let hasEnded=false;const observer={onLost(reason){const lock2=held.get(key)?.lock;if(lock2)lock2.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=
-true;held.delete(key)}};const spec=fixedSpec(names,duration,wait,ownerLabel(owner,ownerSuffix(value)));const handle=await backend.lockFixed(spec,observer).catch(
-error=>{if(!(error instanceof import_error_classes.Invalid)||names.length===1)throw error;throw new import_error_classes.Invalid(`${error.message}; lock at most\
- 64 resources together, for at most \`limits.max_ttl\`, and then call \`extend\``)});const lease={handle};if(!hasEnded)held.set(key,lease);return lease}function requireLease(identity2){
-const lease=held.get(keyOf(identity2));if(lease)return lease;throw new import_error_classes.Lost(`this process holds no lease of ${sanitize(identity2.names[0])}\
-; to extend a lock in another process, use \`detach\` and \`attach\``)}async function tryRevoke(client2,name,value){try{const holder=value===void 0?{reason:"rel\
-eased by name"}:{reason:RELEASED_BY_VALUE,ownerSuffix:ownerSuffix(value)};return await client2[INTERNALS]().backend.revoke({name,retryFor:FAILOVER_TIMEOUT,...holder})}catch{
-return false}}async function releaseLease(client2,identity2){const key=keyOf(identity2);const lease=held.get(key);held.delete(key);const revocation={reason:RELEASED_BY_VALUE,
-ownerSuffix:ownerSuffix(identity2.value)};const releases=lease?[lease.handle.release()]:identity2.names.map(name=>client2[INTERNALS]().backend.revoke({name,...revocation}));
-if((await Promise.all(releases)).includes(false))throw lostError(identity2.names[0],"it had ended before its release",0)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
+"\\p{Cc}","u").test(text);const isPlain2=key.length<=MAX_KEY_BYTES&&isPrintable&&!text.startsWith(HASH_PREFIX);return start+(isPlain2?text:HASH_PREFIX+sha256(key))}}var ORDER_TIMEOUT=2e3;var pending2=new Map;function trackRelease(names,release2){for(const name of names){const earlier=pending2.get(name);const all=earlier?Promise.
+allSettled([earlier,release2]):release2;const forget=()=>pending2.get(name)===all&&pending2.delete(name);pending2.set(name,all);all.then(forget,forget)}return release2}
+function earlierReleases(names=[...pending2.keys()]){if(!names.some(name=>pending2.has(name)))return void 0;return waitAtMost(Promise.allSettled(names.map(name=>pending2.
+get(name))),ORDER_TIMEOUT)}var MAX_TTL=36e5;var MAX_RESOURCES=64;var MAX_HOLD=400*864e5;var SEVERAL_RESOURCES_REMEDY="lock at most 64 resources together, for at most `limits.max_ttl`, and then call `exten\
+d`";var CUSTOM_SCRIPTS="redlockd cannot run custom Lua scripts; remove them, or use the options of `Client.lock`";var COPIED_EXTENSION="a rebuilt `Lock` can be \
+extended only in the process that acquired it; elsewhere, use `detach` and `attach`";function findRefusal(count,duration){if(count>MAX_RESOURCES)return`the lock\
+ has ${count} resources; ${SEVERAL_RESOURCES_REMEDY}`;if(duration>MAX_HOLD)return`the duration is ${duration} ms; pass at most the proxy's \`limits.max_hold\`, wh\
+ich cannot exceed 400 days`;if(count>1&&duration>MAX_TTL)return`the lock has ${count} resources for ${duration} ms; ${SEVERAL_RESOURCES_REMEDY}`;return void 0}var warnAboutLaterStages=refusal=>warnOnce(
+`this call will fail from the stage \`both\` on: ${refusal}`);var held=new Map;var FAILOVER_TIMEOUT=100;function findLease({names,value}){const lease=held.get(value);return lease?.names.length===names.length&&names.every(name=>lease.
+names.includes(name))?lease:void 0}var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;async function acquireLease(client2,identity2,{duration,wait,onLost}){
+const{backend,owner}=client2[INTERNALS]();const{names,value}=identity2;let hasEnded=false;const observer={onLost(reason){const lease=held.get(value);if(lease)lease.
+isLost=true;if(!lease?.lock)return;lease.lock.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=true;held.delete(value)}};try{const handle=await backend.
+lockFixed(fixedSpec(names,duration,wait,ownerLabel(owner,ownerSuffix(value))),observer);const lease={handle,names,isLost:hasEnded,lock:void 0};if(!hasEnded)held.
+set(value,lease);return lease}catch(error){if(!(error instanceof import_error_classes.Invalid)||names.length===1)throw error;throw new import_error_classes.Invalid(
+`${error.message}; ${SEVERAL_RESOURCES_REMEDY}`)}}function requireLease(identity2){const lease=findLease(identity2);if(lease)return lease;throw new import_error_classes.Lost(
+`this process holds no lease of ${sanitize(identity2.names[0])}; to extend a lock in another process, use \`detach\` and \`attach\``)}async function tryRevoke(client2,name,value){
+try{const holder=value===void 0?{reason:"released by name"}:{reason:RELEASED_BY_VALUE,ownerSuffix:ownerSuffix(value)};return await client2[INTERNALS]().backend.
+revoke({name,retryFor:FAILOVER_TIMEOUT,...holder})}catch{return false}}var releaseLease=(client2,identity2)=>trackRelease(identity2.names,endLease(client2,identity2));
+async function endLease(client2,identity2){const lease=findLease(identity2);if(lease)held.delete(identity2.value);const wasHeld=await(lease?lease.handle.release():
+revokeByValue(client2,identity2));if(!wasHeld)throw lostError(identity2.names[0],"it had ended before its release",0)}async function revokeByValue(client2,{names,
+value}){const{backend}=client2[INTERNALS]();const revocations=names.map(name=>backend.revoke({name,reason:RELEASED_BY_VALUE,ownerSuffix:ownerSuffix(value)}));return(await Promise.
+all(revocations)).every(Boolean)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
 const{stage=process.env.REDLOCKD_STAGE?.trim(),namespace=process.env.REDLOCKD_NAMESPACE?.trim(),client:client2}=settings;if(!STAGES.includes(stage)){throw new import_error_classes.Invalid(
 `the stage is ${describe(stage)}; set \`stage\` or REDLOCKD_STAGE to one of ${STAGES.join(", ")}`)}if(typeof namespace!=="string"||!NAMESPACE.test(namespace)){throw new import_error_classes.Invalid(
 `the namespace is ${describe(namespace)}; set \`namespace\` or REDLOCKD_NAMESPACE to 1 to 64 letters, digits, ".", "_" or "-"`)}if(client2!==void 0&&!client2?.[INTERNALS])
-throw new import_error_classes.Invalid("`client` must be a redlockd client, such as `new Client()`");if(stage!=="redis"&&Object.values(scripts).some(script=>typeof script===
-"function")){throw new import_error_classes.Invalid("redlockd cannot run custom Lua scripts; remove them, or use the options of `Client.lock`")}return{stage,namespace,
-client:client2}}var WATCHER2=Symbol("watcher");var NO_RETRIES={retryCount:0};var EXTEND_FAILURE_DELAY=50;var UNUSED_REDIS_TIMEOUT=2e3;var acquiredHere=new WeakSet;function markAcquired(lock2){
-acquiredHere.add(lock2);return lock2}var succeeds=async call=>await waitAtMost(call.then(Boolean,()=>false),UNUSED_REDIS_TIMEOUT)===true;var meanDelay=({retryDelay,
-retryJitter})=>Math.max(retryDelay||0,retryJitter/4||0,1);var waitLimit=settings=>settings.retryCount===-1?Infinity:Math.max(settings.retryCount||0,0)*meanDelay(
-settings);function defineRedlock(library){if(!library.ExecutionError)throw new import_error_classes.Invalid("redlockd/redlock requires version 5 of the package \
-`redlock`; upgrade it, or use `Client`");return class Redlock extends library.default{#stage;#nameOf;#ownClient;constructor(clients,settings={},scripts={}){super(
-clients,settings,scripts);const{stage,namespace,client:client2}=migrationSettings(settings,scripts);this.#stage=stage;this.#nameOf=nameMapping(namespace,this.clients);
-this.#ownClient=client2}get#client(){return this.#ownClient??defaultClient()}async acquire(resources,duration,overrides){if(this.#isLibraryCall(resources,duration))
-return markAcquired(await super.acquire(resources,duration,overrides));this.#checkDuration(duration);const settings={...this.settings,...overrides};const unique=[
-...new Map([...resources].map(resource=>[this.#nameOf(resource),resource])).values()];if(this.#stage==="both")return this.#acquireBoth(unique,duration,settings);
-const lock2=new library.Lock(this,unique,randomId("hex"),this.#attempts(),Infinity);return this.#bind(lock2,await this.#acquireLease(lock2,duration,waitLimit(settings),
-settings),duration,settings)}async extend(existing,duration,settings){const{resources,value,expiration}=existing;if(this.#isLibraryCall(resources,duration)||expiration<
+throw new import_error_classes.Invalid("`client` must be a redlockd client, such as `new Client()`");if(Object.values(scripts).some(script=>typeof script==="fun\
+ction")){if(stage!=="redis")throw new import_error_classes.Invalid(CUSTOM_SCRIPTS);warnAboutLaterStages(CUSTOM_SCRIPTS)}return{stage,namespace,client:client2}}var WATCHER2=Symbol("watcher");var NO_RETRIES={retryCount:0};var EXTEND_FAILURE_DELAY=50;var UNUSED_REDIS_TIMEOUT=2e3;var MAX_LATE_GRANTS=3;var acquiredHere=new WeakSet;
+function markAcquired(lock2){acquiredHere.add(lock2);return lock2}var succeeds=async call=>await waitAtMost(call.then(Boolean,()=>false),UNUSED_REDIS_TIMEOUT)===
+true;var meanDelay=({retryDelay,retryJitter})=>Math.max(retryDelay||0,retryJitter/4||0,1);var waitLimit=settings=>settings.retryCount===-1?Infinity:Math.max(settings.
+retryCount||0,0)*meanDelay(settings);var isFresh=({handle,isLost},duration)=>!isLost&&handle.validFor()>Math.max(duration*.9-100,0);function defineRedlock(library){
+if(!library.ExecutionError)throw new import_error_classes.Invalid("redlockd/redlock requires version 5 of the package `redlock`; upgrade it, or use `Client`");return class Redlock extends library.
+default{#stage;#nameOf;#ownClient;constructor(clients,settings={},scripts={}){super(clients,settings,scripts);const{stage,namespace,client:client2}=migrationSettings(
+settings,scripts);this.#stage=stage;this.#nameOf=nameMapping(namespace,this.clients);this.#ownClient=client2}get#client(){return this.#ownClient??defaultClient()}async acquire(resources,duration,overrides){
+if(!resources?.length||Math.floor(duration)!==duration)return markAcquired(await super.acquire(resources,duration,overrides));const{names,unique}=this.#distinct(
+resources);const earlier=earlierReleases(names);if(earlier)await earlier;const refusal=findRefusal(names.length,duration);if(this.#stage==="redis"){if(refusal)warnAboutLaterStages(
+refusal);return markAcquired(await super.acquire(resources,duration,overrides))}this.#checkDuration(duration);if(refusal)throw this.#libraryError(new import_error_classes.Invalid(
+refusal));return await this.#acquireFresh(unique,names,duration,overrides?{...this.settings,...overrides}:this.settings)}async#acquireFresh(resources,names,duration,settings){
+const deadline=Date.now()+waitLimit(settings);for(let lateGrants=0;lateGrants<MAX_LATE_GRANTS;){const both=this.#stage==="both"?await this.#acquireBoth(resources,
+duration,settings):void 0;const lock2=both?.lock??new library.Lock(this,resources,randomId("hex"),this.#attempts(),Infinity);const lease=both?.lease??await this.#acquireLease(
+{names,value:lock2.value},duration,waitLimit(settings),settings);if(isFresh(lease,duration))return this.#bind(lock2,lease,duration,settings);const renewed=await this.#extendBoth(
+lock2,lease,duration,{...settings,...NO_RETRIES}).catch(()=>void 0);if(renewed&&!lease.isLost&&lease.handle.validFor()>0)return this.#bind(renewed,lease,duration,
+settings);await Promise.allSettled([releaseLease(this.#client,this.#identify(lock2)),both&&super.release(lock2,NO_RETRIES)]);settings={...settings,retryCount:Math.
+max(Math.floor((deadline-Date.now())/meanDelay(settings)),0)};if(settings.retryCount===0)lateGrants++}throw this.#libraryError(new import_error_classes.Unavailable(
+`each grant of ${duration} ms expired before its use, as on a blocked event loop; pass a longer duration`))}async extend(existing,duration,settings){const{resources,
+expiration}=existing;if(this.#stage==="redis"&&!acquiredHere.has(existing))warnAboutLaterStages(COPIED_EXTENSION);if(this.#isLibraryCall(resources,duration)||expiration<
 Date.now()){const lock2=await super.extend(existing,duration,settings);return acquiredHere.has(existing)?markAcquired(lock2):lock2}this.#checkDuration(duration);
-const copy=new library.Lock(this,resources,value,this.#attempts(),Infinity);const start=Date.now();try{const lease=requireLease(this.#identify(existing));await lease.
-handle.extend(duration);const lock2=this.#stage==="both"?await super.extend(copy,duration,settings):copy;existing.expiration=0;return this.#bind(lock2,lease,duration,
-settings)}catch(error){existing.expiration=Math.min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises5.setTimeout)(Math.max(Math.
-min(EXTEND_FAILURE_DELAY,existing.expiration-Date.now()),0));throw this.#libraryError(error)}}async release(lock2,settings){if(!acquiredHere.has(lock2)&&lock2.resources.
-length>0)return this.#releaseByValue(lock2,settings);if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);if(this.#stage==="both")acquiredHere.
-delete(lock2);lock2.expiration=0;const failure=await releaseLease(this.#client,this.#identify(lock2)).then(()=>void 0,error=>error);const result=this.#stage==="\
-both"?await super.release(lock2,settings):{attempts:this.#attempts()};if(failure)throw this.#libraryError(failure);return result}async#releaseByValue(lock2,settings){
-const identity2=this.#identify(lock2);lock2.expiration=0;if(this.#stage==="redis"){await Promise.all(identity2.names.map(name=>tryRevoke(this.#client,name,lock2.
-value)));return super.release(lock2,settings)}const failure=await releaseLease(this.#client,identity2).then(()=>void 0,error=>error);const release=super.release(
-lock2,this.#stage==="both"&&failure?settings:NO_RETRIES);const hadKey=await(this.#stage==="both"?release.then(()=>true,()=>false):succeeds(release));if(failure&&
-!(hadKey&&failure instanceof import_error_classes.Lost))throw this.#libraryError(failure);return{attempts:this.#attempts()}}async using(resources,duration,settingsOrRoutine,lastArgument){
-const routine=lastArgument??settingsOrRoutine;if(this.#stage==="redis"||typeof routine!=="function")return super.using(resources,duration,settingsOrRoutine,lastArgument);
-const controller=new AbortController;const signal=controller.signal;const watcher={abort(error){signal.error??=error;controller.abort()}};return super.using(resources,
-duration,{...lastArgument&&settingsOrRoutine,[WATCHER2]:watcher},inner=>{inner.addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(
-signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){const name=this.#nameOf(resource);const lease=this.#stage==="redis"?tryRevoke(this.#client,
-name):this.#client.forceRelease(name);await Promise.allSettled([lease]);const keys=[...this.clients].map(async redis=>redis.del(resource));return(await Promise.
-all([lease,...this.#stage==="redlockd"?keys.map(succeeds):keys])).some(Boolean)}#needsLease(resources){return this.#stage!=="redis"&&resources.length>0}#isLibraryCall(resources,duration){
-return!this.#needsLease(resources)||Math.floor(duration)!==duration}#checkDuration(duration){if(duration>0&&duration<Infinity)return;throw this.#libraryError(new RangeError(
-`the duration is ${duration}; pass a positive number of milliseconds`))}#identify({resources,value}){return{names:[...new Set([...resources].map(this.#nameOf))],
-value}}async#acquireBoth(resources,duration,settings){const deadline=Date.now()+waitLimit(settings);const timeLeft=()=>Math.max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=
-Math.floor(timeLeft()/meanDelay(settings))){const first=await super.acquire(resources,duration,{...settings,retryCount});const lease=await this.#acquireLease(first,
-duration,0,settings).catch(async error=>{await super.release(first,NO_RETRIES).catch(()=>{});const isTemporary=error.cause instanceof import_error_classes.Contended||
-error.cause instanceof import_error_classes.Unavailable;if(!isTemporary||timeLeft()===0)throw error;return this.#acquireLease(first,duration,timeLeft(),settings)});
-try{first.expiration=(await this.#restart(first,duration,settings)).expiration;return this.#bind(first,lease,duration,settings)}catch(error){await releaseLease(
-this.#client,this.#identify(first)).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({resources,value},duration,settings){const once={...settings,...NO_RETRIES};
-try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,once)}catch{return super.acquire.call(Object.create(this,{_random:{value:()=>value}}),
-resources,duration,once)}}async#acquireLease(lock2,duration,wait,{[WATCHER2]:watcher}){const onLost=cause=>{const error=this.#libraryError(cause);watcher?.abort(
-error)};try{const lease=await acquireLease(this.#client,this.#identify(lock2),{duration,wait,onLost});if(watcher)watcher.fencingToken=lease.handle.token;return lease}catch(error){
-throw this.#libraryError(error)}}#validity(duration,settings){return Math.floor(duration*(1-(settings?.driftFactor??this.settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){
-const leaseEnd=Date.now()+Math.min(Math.floor(lease.handle.validFor()),this.#validity(duration,settings));lease.lock=markAcquired(lock2);return Object.assign(lock2,
-{expiration:Math.min(lock2.expiration,leaseEnd),fencingToken:lease.handle.token})}#attempts(error){const clients=[...this.clients];return[Promise.resolve({membershipSize:clients.
-length,quorumSize:Math.floor(clients.length/2)+1,votesFor:new Set(error?[]:clients),votesAgainst:new Map(error&&clients.map(redis=>[redis,error]))})]}#libraryError(cause){
-if(cause instanceof import_error_classes.Invalid||cause instanceof library.ExecutionError)return cause;const vote=cause instanceof import_error_classes.Contended||
-cause instanceof import_error_classes.Lost?new library.ResourceLockedError(cause.message):cause;this.emit("error",vote);const message="The operation was unable \
-to achieve a quorum during its retry window.";return Object.assign(new library.ExecutionError(message,this.#attempts(vote)),{cause})}}}0&&(module.exports={dropIn,index,nodeCron,testing});
+const start=Date.now();try{const lease=requireLease(this.#identify(existing));const lock2=await this.#extendBoth(existing,lease,duration,settings);existing.expiration=
+0;return this.#bind(lock2,lease,duration,settings)}catch(error){existing.expiration=Math.min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises5.setTimeout)(
+Math.max(Math.min(EXTEND_FAILURE_DELAY,existing.expiration-Date.now()),0));throw this.#libraryError(error)}}async#extendBoth({resources,value},lease,duration,settings){
+const copy=new library.Lock(this,resources,value,this.#attempts(),Infinity);const[lock2]=await Promise.all([this.#stage==="both"?super.extend(copy,duration,settings):
+copy,lease.handle.extend(duration)]);return lock2}async release(lock2,settings){if(!acquiredHere.has(lock2)&&lock2.resources.length>0)return this.#releaseByValue(
+lock2,settings);if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);if(this.#stage==="both")acquiredHere.delete(lock2);lock2.expiration=0;
+const released=releaseLease(this.#client,this.#identify(lock2)).catch(error=>error);const result=this.#stage==="both"?await super.release(lock2,settings).finally(
+()=>released):{attempts:this.#attempts()};const failure=await released;if(failure)throw this.#libraryError(failure);return result}async#releaseByValue(lock2,settings){
+const identity2=this.#identify(lock2);lock2.expiration=0;if(this.#stage==="redis"){const revoked=Promise.all(identity2.names.map(name=>tryRevoke(this.#client,name,
+lock2.value)));return super.release(lock2,settings).finally(()=>revoked)}const released=releaseLease(this.#client,identity2).catch(error=>error);const release2=super.
+release(lock2,NO_RETRIES);let hadKey=await(this.#stage==="both"?release2.then(Boolean,()=>false):succeeds(release2));const failure=await released;if(this.#stage===
+"both"&&failure)hadKey||=await super.release(lock2,settings).then(Boolean,()=>false);if(failure&&!(hadKey&&failure instanceof import_error_classes.Lost))throw this.#libraryError(
+failure);return{attempts:this.#attempts()}}async using(resources,duration,settingsOrRoutine,lastArgument){const routine=lastArgument??settingsOrRoutine;if(this.#stage===
+"redis"||typeof routine!=="function")return super.using(resources,duration,settingsOrRoutine,lastArgument);const controller=new AbortController;const signal=controller.
+signal;const watcher={abort(error){signal.error??=error;controller.abort()}};return super.using(resources,duration,{...lastArgument&&settingsOrRoutine,[WATCHER2]:watcher},
+inner=>{inner.addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){
+const name=this.#nameOf(resource);return trackRelease([name],this.#forceRelease(resource,name))}async#forceRelease(resource,name){const lease=this.#stage==="red\
+is"?tryRevoke(this.#client,name):this.#client.forceRelease(name);await Promise.allSettled([lease]);const keys=[...this.clients].map(async redis=>redis.del(resource));
+return(await Promise.all([lease,...this.#stage==="redlockd"?keys.map(succeeds):keys])).some(Boolean)}async quit(){const earlier=earlierReleases();if(earlier)await earlier;
+return super.quit()}#needsLease(resources){return this.#stage!=="redis"&&resources.length>0}#isLibraryCall(resources,duration){return!this.#needsLease(resources)||
+Math.floor(duration)!==duration}#checkDuration(duration){if(duration>0&&duration<Infinity)return;throw this.#libraryError(new RangeError(`the duration is ${duration}\
+; pass a positive number of milliseconds`))}#identify({resources,value}){return{names:this.#distinct(resources).names,value}}#distinct(resources){if(resources.length===
+1)return{names:[this.#nameOf(resources[0])],unique:[resources[0]]};const byName=new Map([...resources].map(resource=>[this.#nameOf(resource),resource]));return{
+names:[...byName.keys()],unique:[...byName.values()]}}async#acquireBoth(resources,duration,settings){const deadline=Date.now()+waitLimit(settings);const timeLeft=()=>Math.
+max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=Math.floor(timeLeft()/meanDelay(settings))){const first=await super.acquire(resources,duration,
+{...settings,retryCount});const identity2=this.#identify(first);const lease=await this.#acquireLease(identity2,duration,0,settings).catch(async error=>{await super.
+release(first,NO_RETRIES).catch(()=>{});const isTemporary=error.cause instanceof import_error_classes.Contended||error.cause instanceof import_error_classes.Unavailable;
+if(!isTemporary||timeLeft()===0)throw error;return this.#acquireLease(identity2,duration,timeLeft(),settings)});try{first.expiration=(await this.#restart(first,
+duration,settings)).expiration;return{lock:first,lease}}catch(error){await releaseLease(this.#client,identity2).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({
+resources,value},duration,settings){const once={...settings,...NO_RETRIES};try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,
+once)}catch{return super.acquire.call(Object.create(this,{_random:{value:()=>value}}),resources,duration,once)}}async#acquireLease(identity2,duration,wait,{[WATCHER2]:watcher}){
+const onLost=cause=>{const error=this.#libraryError(cause);watcher?.abort(error)};try{const lease=await acquireLease(this.#client,identity2,{duration,wait,onLost});
+if(watcher)watcher.fencingToken=lease.handle.token;return lease}catch(error){throw this.#libraryError(error)}}#validity(duration,settings){return Math.floor(duration*
+(1-(settings?.driftFactor??this.settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){const leaseEnd=Date.now()+Math.min(Math.floor(lease.handle.validFor()),
+this.#validity(duration,settings));lease.lock=markAcquired(lock2);return Object.assign(lock2,{expiration:Math.min(lock2.expiration,leaseEnd),fencingToken:lease.
+handle.token})}#attempts(error){const{clients}=this;return[Promise.resolve({membershipSize:clients.size,quorumSize:Math.floor(clients.size/2)+1,votesFor:new Set(
+error?[]:clients),votesAgainst:new Map(error&&[...clients].map(redis=>[redis,error]))})]}#libraryError(cause){if(cause instanceof import_error_classes.Invalid)warnOnce(
+`redlockd refused a call: ${cause.message}`);if(cause instanceof import_error_classes.Invalid||cause instanceof library.ExecutionError)return cause;const vote=cause instanceof
+import_error_classes.Contended||cause instanceof import_error_classes.Lost?new library.ResourceLockedError(cause.message):cause;this.emit("error",vote);const message="\
+The operation was unable to achieve a quorum during its retry window.";return Object.assign(new library.ExecutionError(message,this.#attempts(vote)),{cause})}}}0&&(module.exports={dropIn,index,nodeCron,testing});

@@ -267,16 +267,18 @@ const state=Atomics.load(states,start+offset2);if(state>=STATE.released)return;c
 Atomics.compareExchange(states,start+offset2,state,STATE.taken)===state){this.#hold(entry,offset2);if(state!==STATE.held)this.#successor.release(id,{proxy,mayHaveRun:state===
 STATE.releaseSent})}else{isFinished=false}});return isFinished}#hold(entry,offset2){const{ids,grants,proxy,sent,start}=entry.announcement;const[name,lockId,ttl,
 notice,expiry,isFixed]=(entry.grants??=JSON.parse(grants))[offset2];const spec={ttl,notice,atMostEvery:0,atMostFor:Infinity,isFixed};const grant={name,lockId,token:0,
-slot:0,sent,expiry,proxy:this.#context.proxies.at(proxy)};this.#successor.hold(ids[offset2],spec,grant,{page:entry.page.deadlines,index:start+offset2})}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];constructor(stored,duration,observer){
+slot:0,sent,expiry,proxy:this.#context.proxies.at(proxy)};this.#successor.hold(ids[offset2],spec,grant,{page:entry.page.deadlines,index:start+offset2})}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];#extension;constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
-const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
-ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,
-expiry):wanted}finally{this.#schedule()}}async release(previous){this.stop();const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil,previous)&&
-!wasLost}stop(){this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=
-error instanceof import_error_classes.Lost;throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel2 of this.#cancelTimers.
-splice(0))cancel2()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
-if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
-push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
+const start=()=>this.#extendNow(duration);const extension=this.#extension=this.#extension?.then(start,start)??start();try{await extension}finally{if(this.#extension===
+extension)this.#extension=void 0}}async#extendNow(duration){const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=
+Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+
+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,expiry):wanted}finally{this.#schedule()}}async release(previous){this.stop();if(this.#extension)
+await this.#extension.catch(()=>{});const wasLost=this.#isLost;return await this.#stored.release(this.#storedUntil,previous)&&!wasLost}stop(){this.#isStopped=true;
+this.#unschedule()}async#renew(ttl,retryUntil){const expiry=await this.#stored.renew(ttl,retryUntil).catch(error=>{this.#isLost||=error instanceof import_error_classes.Lost;
+throw error});this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel2 of this.#cancelTimers.splice(
+0))cancel2()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));if(this.#storedUntil>=
+this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.push(at(this.#storedUntil-
+Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
 const retryUntil=Math.min(now()+RENEWAL_TIMEOUT,this.#storedUntil);const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL),retryUntil).then(()=>void 0,error2=>error2);
 if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof import_error_classes.Lost)this.#lose("it expired or was revoked");else
 this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){

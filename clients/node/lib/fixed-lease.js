@@ -53,6 +53,11 @@ export class FixedLease {
   #isLost = false;
   /** @type {(() => void)[]} */
   #cancelTimers = [];
+  /**
+   * The latest extension in progress, which the holder's next call must not overtake.
+   * @type {Promise<void> | undefined}
+   */
+  #extension;
 
   /**
    * @param {StoredLease} stored
@@ -72,6 +77,17 @@ export class FixedLease {
    * @param {number} duration
    */
   async extend(duration) {
+    const start = () => this.#extendNow(duration);
+    const extension = (this.#extension = this.#extension?.then(start, start) ?? start());
+    try {
+      await extension;
+    } finally {
+      if (this.#extension === extension) this.#extension = undefined;
+    }
+  }
+
+  /** @param {number} duration */
+  async #extendNow(duration) {
     const start = this.#stored.now();
     const ttl = Math.max(duration, MIN_TTL);
     // The old end must not release a lease whose extension is in transit.
@@ -94,6 +110,7 @@ export class FixedLease {
    */
   async release(previous) {
     this.stop();
+    if (this.#extension) await this.#extension.catch(() => {});
     // A release that is retried, or ends after the expiry, cannot detect the loss by itself.
     const wasLost = this.#isLost;
     return await this.#stored.release(this.#storedUntil, previous) && !wasLost;

@@ -11,7 +11,7 @@ import { warnOnce } from "./warn.js";
 /** @import { Context, Grant, StoredLease } from "./types.js" */
 
 /** The longest TTL that any proxy allows, in milliseconds. */
-const MAX_TTL = 3_600_000;
+export const MAX_TTL = 3_600_000;
 /** The shortest wait for a renewal before the next proxy is tried, in milliseconds. */
 const MIN_ATTEMPT_TIME = 20;
 

@@ -8,7 +8,7 @@ import { Invalid, Lost, Unavailable } from "../index.js";
 import { nameMapping, sha256 } from "../lib/redlock/names.js";
 import { FakeService } from "../testing.js";
 import { HANG, granted, invalidField, refused } from "./mock.js";
-import { ExecutionError, Redis, Redlock } from "./redlock/packages.js";
+import { ExecutionError, Lock, Redis, Redlock } from "./redlock/packages.js";
 import { simulated } from "./simulation.js";
 import { failure } from "./support.js";
 
@@ -17,6 +17,29 @@ const dropIn = (settings, scripts) => new Redlock([new Redis(LAZY)], { stage: "r
 
 /** A proxy whose maximum TTL is 9 s. */
 const CAPPED = { Acquire: () => granted({ validity: "9s" }), Renew: ({ ttl }) => ({ renewed: { validity: `${Math.min(parseFloat(ttl), 9)}s` } }) };
+
+test("a call that redlockd refuses causes one warning in `redis`, and one later", async (t) => {
+  const { mock } = t.mock.method(process, "emitWarning", () => {});
+  const service = new FakeService();
+  service.isAvailable = false;
+  const settings = { stage: "redis", namespace: "shop", client: service.client() };
+  const redlock = new Redlock([{ evalsha: async (_, count) => count }], settings);
+
+  await (await (await redlock.acquire(["a"], 86_400_000)).extend(9_000)).extend(9_000);
+  assert.equal(mock.callCount(), 0);
+
+  for (const [pattern, call] of [
+    [/custom Lua/, () => dropIn(settings, { extendScript: String })],
+    [/65 resources/, (more) => redlock.acquire(Array.from({ length: 65 + more }, (_, index) => `${index}`), 9_000)],
+    [/max_hold/, (more) => redlock.acquire(["a"], Number.MAX_SAFE_INTEGER - more)],
+    [/rebuilt/, () => new Lock(redlock, ["a"], "copied", [], Infinity).extend(9_000)],
+    [/refused.*max_hold/, () => assert.rejects(dropIn({ ...settings, stage: "both" }).acquire(["a"], Number.MAX_SAFE_INTEGER), Invalid)],
+  ]) {
+    mock.resetCalls();
+    for (const more of [0, 1]) await call(more);
+    assert.deepEqual(mock.calls.map(({ arguments: [message] }) => pattern.test(message)), [true], String(pattern));
+  }
+});
 
 test("the stage and the namespace are required, and custom scripts are refused", () => {
   for (const settings of [{ stage: undefined }, { stage: "new" }, { namespace: undefined }, { namespace: "a/b" }, { client: {} }]) {
@@ -105,6 +128,30 @@ test("an extension at a hung proxy fails when the lock expires", simulated(async
 
   await assert.rejects(lock.extend(9_000), ExecutionError);
   assert(sim.now < 9_100, `failed at ${sim.now}`);
+}));
+
+test("an aged grant is renewed, and a lost one is replaced only a few times after the wait", simulated(async (sim) => {
+  const redlock = dropIn({ client: await sim.start({ ...CAPPED, Acquire: () => granted({ validity: "7.9s" }) }), retryCount: 0 });
+  await redlock.acquire(["a"], 9_000);
+  assert.deepEqual(sim.calls("Renew").map(({ message }) => message.ttl), ["9.000s"]);
+
+  sim.handlers[0].Renew = () => ({ lost: {} });
+  await assert.rejects(redlock.acquire(["a"], 9_000), ExecutionError);
+  assert.deepEqual([sim.calls("Acquire").length, sim.calls("Release").length], [4, 3]);
+}));
+
+test("calls that are not awaited reach the proxy in order", simulated(async (sim) => {
+  const slowly = (response) => () => sim.sleep(100).then(() => response);
+  const client = await sim.start({ ...CAPPED, Renew: slowly({ renewed: { validity: "9s" } }), Release: slowly({ outcome: "RELEASE_OUTCOME_RELEASED" }) });
+  const redlock = new Redlock([{ quit() {} }], { stage: "redlockd", namespace: "shop", client });
+  const lock = await redlock.acquire(["a"], 9_000);
+
+  const calls = [lock.extend(5_000), lock.extend(9_000), lock.release(), redlock.acquire(["a"], 9_000)];
+  await redlock.quit();
+  assert.equal(sim.now, 300);
+
+  await Promise.all(calls);
+  assert.deepEqual(["Renew", "Release", "Acquire"].map((method) => sim.times(method)), [[0, 100], [200], [0, 300]]);
 }));
 
 const HOUR = 3_600_000;

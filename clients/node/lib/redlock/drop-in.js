@@ -6,12 +6,15 @@ import { defaultClient } from "../client.js";
 import { Contended, Invalid, Lost, Unavailable } from "../errors.js";
 import { randomId } from "../random.js";
 import { waitAtMost } from "../wait-at-most.js";
+import { warnOnce } from "../warn.js";
 import { acquireLease, releaseLease, requireLease, tryRevoke } from "./leases.js";
 import { nameMapping } from "./names.js";
+import { earlierReleases, trackRelease } from "./pending-releases.js";
+import { COPIED_EXTENSION, findRefusal, warnAboutLaterStages } from "./refusals.js";
 import { migrationSettings } from "./settings.js";
 
 /** @import { ExecutionStats, Lock, RedlockAbortSignal, Settings } from "redlock" */
-/** @import { HeldLease } from "./leases.js" */
+/** @import { HeldLease, LockIdentity } from "./leases.js" */
 
 /** The private setting through which `using` follows the lease that the library's `using` acquires. */
 const WATCHER = Symbol("watcher");
@@ -20,6 +23,8 @@ const NO_RETRIES = { retryCount: 0 };
 const EXTEND_FAILURE_DELAY = 50;
 /** How long the stage `redlockd` waits for Redis, which it does not depend on, in milliseconds. */
 const UNUSED_REDIS_TIMEOUT = 2_000;
+/** The number of grants that may expire unused after the end of a wait, before the acquire fails. */
+const MAX_LATE_GRANTS = 3;
 
 /** The `Lock` objects that this process has acquired. Any other may come from a neighbouring stage. */
 const acquiredHere = new WeakSet();
@@ -49,6 +54,12 @@ const meanDelay = ({ retryDelay, retryJitter }) => Math.max(retryDelay || 0, ret
 const waitLimit = (settings) => (settings.retryCount === -1 ? Infinity : Math.max(settings.retryCount || 0, 0) * meanDelay(settings));
 
 /**
+ * Returns whether a lease has lost at most a tenth of its duration plus 100 ms.
+ * @type {(lease: HeldLease, duration: number) => boolean}
+ */
+const isFresh = ({ handle, isLost }, duration) => !isLost && handle.validFor() > Math.max(duration * 0.9 - 100, 0);
+
+/**
  * Returns the drop-in class. The library is an argument, because `import` and `require` load
  * different copies of it, and a program's `instanceof` checks need its own copy.
  * @param {typeof import("redlock")} library
@@ -74,32 +85,57 @@ export function defineRedlock(library) {
 
     /** @type {(resources: string[], duration: number, overrides?: CallSettings) => Promise<Lock>} */
     async acquire(resources, duration, overrides) {
-      if (this.#isLibraryCall(resources, duration)) return markAcquired(await super.acquire(resources, duration, overrides));
-      this.#checkDuration(duration);
-      const settings = { ...this.settings, ...overrides };
-      const unique = [...new Map([...resources].map((resource) => [this.#nameOf(resource), resource])).values()];
-      if (this.#stage === "both") return this.#acquireBoth(unique, duration, settings);
+      if (!resources?.length || Math.floor(duration) !== duration) return markAcquired(await super.acquire(resources, duration, overrides));
+      const { names, unique } = this.#distinct(resources);
+      const earlier = earlierReleases(names);
+      if (earlier) await earlier;
 
-      const lock = new library.Lock(this, unique, randomId("hex"), this.#attempts(), Infinity);
-      return this.#bind(lock, await this.#acquireLease(lock, duration, waitLimit(settings), settings), duration, settings);
+      const refusal = findRefusal(names.length, duration);
+      if (this.#stage === "redis") {
+        if (refusal) warnAboutLaterStages(refusal);
+        return markAcquired(await super.acquire(resources, duration, overrides));
+      }
+      this.#checkDuration(duration);
+      if (refusal) throw this.#libraryError(new Invalid(refusal));
+      return await this.#acquireFresh(unique, names, duration, overrides ? { ...this.settings, ...overrides } : this.settings);
+    }
+
+    /**
+     * Acquires a lock that still has its duration, although a blocked event loop can delay a grant.
+     * @type {(resources: string[], names: string[], duration: number, settings: Settings & CallSettings) => Promise<Lock>}
+     */
+    async #acquireFresh(resources, names, duration, settings) {
+      const deadline = Date.now() + waitLimit(settings);
+      for (let lateGrants = 0; lateGrants < MAX_LATE_GRANTS;) {
+        const both = this.#stage === "both" ? await this.#acquireBoth(resources, duration, settings) : undefined;
+        const lock = both?.lock ?? new library.Lock(this, resources, randomId("hex"), this.#attempts(), Infinity);
+        const lease = both?.lease ?? await this.#acquireLease({ names, value: lock.value }, duration, waitLimit(settings), settings);
+        if (isFresh(lease, duration)) return this.#bind(lock, lease, duration, settings);
+
+        const renewed = await this.#extendBoth(lock, lease, duration, { ...settings, ...NO_RETRIES }).catch(() => undefined);
+        if (renewed && !lease.isLost && lease.handle.validFor() > 0) return this.#bind(renewed, lease, duration, settings);
+
+        await Promise.allSettled([releaseLease(this.#client, this.#identify(lock)), both && super.release(lock, NO_RETRIES)]);
+        settings = { ...settings, retryCount: Math.max(Math.floor((deadline - Date.now()) / meanDelay(settings)), 0) };
+        if (settings.retryCount === 0) lateGrants++;
+      }
+      throw this.#libraryError(new Unavailable(`each grant of ${duration} ms expired before its use, as on a blocked event loop; pass a longer duration`));
     }
 
     /** @type {(existing: Lock, duration: number, settings?: CallSettings) => Promise<Lock>} */
     async extend(existing, duration, settings) {
-      const { resources, value, expiration } = existing;
+      const { resources, expiration } = existing;
+      if (this.#stage === "redis" && !acquiredHere.has(existing)) warnAboutLaterStages(COPIED_EXTENSION);
       if (this.#isLibraryCall(resources, duration) || expiration < Date.now()) {
         const lock = await super.extend(existing, duration, settings);
         return acquiredHere.has(existing) ? markAcquired(lock) : lock;
       }
       this.#checkDuration(duration);
 
-      // The library would refuse a lock whose expiration passes while redlockd extends it.
-      const copy = new library.Lock(this, resources, value, this.#attempts(), Infinity);
       const start = Date.now();
       try {
         const lease = requireLease(this.#identify(existing));
-        await lease.handle.extend(duration);
-        const lock = this.#stage === "both" ? await super.extend(copy, duration, settings) : copy;
+        const lock = await this.#extendBoth(existing, lease, duration, settings);
         existing.expiration = 0;
         return this.#bind(lock, lease, duration, settings);
       } catch (error) {
@@ -111,6 +147,16 @@ export function defineRedlock(library) {
       }
     }
 
+    /**
+     * Extends the locks of the stage at once, so that the program's next command overtakes neither.
+     * @type {(lock: Lock, lease: HeldLease, duration: number, settings?: CallSettings) => Promise<Lock>}
+     */
+    async #extendBoth({ resources, value }, lease, duration, settings) {
+      const copy = new library.Lock(this, resources, value, this.#attempts(), Infinity);
+      const [lock] = await Promise.all([this.#stage === "both" ? super.extend(copy, duration, settings) : copy, lease.handle.extend(duration)]);
+      return lock;
+    }
+
     /** @type {(lock: Lock, settings?: CallSettings) => Promise<import("redlock").ExecutionResult>} */
     async release(lock, settings) {
       if (!acquiredHere.has(lock) && lock.resources.length > 0) return this.#releaseByValue(lock, settings);
@@ -119,8 +165,9 @@ export function defineRedlock(library) {
       if (this.#stage === "both") acquiredHere.delete(lock);
       lock.expiration = 0;
 
-      const failure = await releaseLease(this.#client, this.#identify(lock)).then(() => undefined, (error) => error);
-      const result = this.#stage === "both" ? await super.release(lock, settings) : { attempts: this.#attempts() };
+      const released = releaseLease(this.#client, this.#identify(lock)).catch((error) => error);
+      const result = this.#stage === "both" ? await super.release(lock, settings).finally(() => released) : { attempts: this.#attempts() };
+      const failure = await released;
       if (failure) throw this.#libraryError(failure);
       return result;
     }
@@ -133,13 +180,16 @@ export function defineRedlock(library) {
       const identity = this.#identify(lock);
       lock.expiration = 0;
       if (this.#stage === "redis") {
-        await Promise.all(identity.names.map((name) => tryRevoke(this.#client, name, lock.value)));
-        return super.release(lock, settings);
+        const revoked = Promise.all(identity.names.map((name) => tryRevoke(this.#client, name, lock.value)));
+        return super.release(lock, settings).finally(() => revoked);
       }
 
-      const failure = await releaseLease(this.#client, identity).then(() => undefined, (error) => error);
-      const release = super.release(lock, this.#stage === "both" && failure ? settings : NO_RETRIES);
-      const hadKey = await (this.#stage === "both" ? release.then(() => true, () => false) : succeeds(release));
+      const released = releaseLease(this.#client, identity).catch((error) => error);
+      const release = super.release(lock, NO_RETRIES);
+      let hadKey = await (this.#stage === "both" ? release.then(Boolean, () => false) : succeeds(release));
+      const failure = await released;
+      // Without a lease, the key is the whole lock, and gets the library's retries.
+      if (this.#stage === "both" && failure) hadKey ||= await super.release(lock, settings).then(Boolean, () => false);
       if (failure && !(hadKey && failure instanceof Lost)) throw this.#libraryError(failure);
       return { attempts: this.#attempts() };
     }
@@ -171,12 +221,23 @@ export function defineRedlock(library) {
     /** @param {string} resource */
     async forceRelease(resource) {
       const name = this.#nameOf(resource);
+      return trackRelease([name], this.#forceRelease(resource, name));
+    }
+
+    /** @type {(resource: string, name: string) => Promise<boolean>} */
+    async #forceRelease(resource, name) {
       // The holder may be in the stage `both`, so every stage tries both locks.
       const lease = this.#stage === "redis" ? tryRevoke(this.#client, name) : this.#client.forceRelease(name);
       // Free redlockd's lock first, so that the next holder of the key does not lose its new lease.
       await Promise.allSettled([lease]);
       const keys = [...this.clients].map(async (redis) => redis.del(resource));
       return (await Promise.all([lease, ...(this.#stage === "redlockd" ? keys.map(succeeds) : keys)])).some(Boolean);
+    }
+
+    async quit() {
+      const earlier = earlierReleases();
+      if (earlier) await earlier;
+      return super.quit();
     }
 
     /** @param {string[]} resources */
@@ -200,31 +261,42 @@ export function defineRedlock(library) {
 
     /** @param {Lock} lock */
     #identify({ resources, value }) {
-      return { names: [...new Set([...resources].map(this.#nameOf))], value };
+      return { names: this.#distinct(resources).names, value };
+    }
+
+    /**
+     * Returns the resources without duplicates, and their lock names.
+     * @param {string[]} resources
+     */
+    #distinct(resources) {
+      if (resources.length === 1) return { names: [this.#nameOf(resources[0])], unique: [resources[0]] };
+      const byName = new Map([...resources].map((resource) => [this.#nameOf(resource), resource]));
+      return { names: [...byName.keys()], unique: [...byName.values()] };
     }
 
     /**
      * Takes the library's lock and then redlockd's, within one wait limit. A failure leaves neither.
-     * @type {(resources: string[], duration: number, settings: Settings & CallSettings) => Promise<Lock>}
+     * @type {(resources: string[], duration: number, settings: Settings & CallSettings) => Promise<{ lock: Lock, lease: HeldLease }>}
      */
     async #acquireBoth(resources, duration, settings) {
       const deadline = Date.now() + waitLimit(settings);
       const timeLeft = () => Math.max(deadline - Date.now(), 0);
       for (let { retryCount } = settings; ; retryCount = Math.floor(timeLeft() / meanDelay(settings))) {
         const first = await super.acquire(resources, duration, { ...settings, retryCount });
-        const lease = await this.#acquireLease(first, duration, 0, settings).catch(async (error) => {
+        const identity = this.#identify(first);
+        const lease = await this.#acquireLease(identity, duration, 0, settings).catch(async (error) => {
           // Wait without the key, which a killed process would leave for its whole duration.
           await super.release(first, NO_RETRIES).catch(() => {});
           const isTemporary = error.cause instanceof Contended || error.cause instanceof Unavailable;
           if (!isTemporary || timeLeft() === 0) throw error;
-          return this.#acquireLease(first, duration, timeLeft(), settings);
+          return this.#acquireLease(identity, duration, timeLeft(), settings);
         });
 
         try {
           first.expiration = (await this.#restart(first, duration, settings)).expiration;
-          return this.#bind(first, lease, duration, settings);
+          return { lock: first, lease };
         } catch (error) {
-          await releaseLease(this.#client, this.#identify(first)).catch(() => {});
+          await releaseLease(this.#client, identity).catch(() => {});
           if (timeLeft() === 0) throw error;
         }
       }
@@ -244,14 +316,14 @@ export function defineRedlock(library) {
       }
     }
 
-    /** @type {(lock: Lock, duration: number, wait: number, settings: CallSettings) => Promise<HeldLease>} */
-    async #acquireLease(lock, duration, wait, { [WATCHER]: watcher }) {
+    /** @type {(identity: LockIdentity, duration: number, wait: number, settings: CallSettings) => Promise<HeldLease>} */
+    async #acquireLease(identity, duration, wait, { [WATCHER]: watcher }) {
       const onLost = (/** @type {Error} */ cause) => {
         const error = this.#libraryError(cause);
         watcher?.abort(error);
       };
       try {
-        const lease = await acquireLease(this.#client, this.#identify(lock), { duration, wait, onLost });
+        const lease = await acquireLease(this.#client, identity, { duration, wait, onLost });
         if (watcher) watcher.fencingToken = lease.handle.token;
         return lease;
       } catch (error) {
@@ -279,12 +351,12 @@ export function defineRedlock(library) {
      * @type {(error?: Error) => Promise<ExecutionStats>[]}
      */
     #attempts(error) {
-      const clients = [...this.clients];
+      const { clients } = this;
       return [Promise.resolve({
-        membershipSize: clients.length,
-        quorumSize: Math.floor(clients.length / 2) + 1,
+        membershipSize: clients.size,
+        quorumSize: Math.floor(clients.size / 2) + 1,
         votesFor: new Set(error ? [] : clients),
-        votesAgainst: new Map(error && clients.map((redis) => [redis, error])),
+        votesAgainst: new Map(error && [...clients].map((redis) => [redis, error])),
       })];
     }
 
@@ -294,6 +366,8 @@ export function defineRedlock(library) {
      * @type {(cause: any) => Error}
      */
     #libraryError(cause) {
+      // Some programs take every error for a held lock.
+      if (cause instanceof Invalid) warnOnce(`redlockd refused a call: ${cause.message}`);
       if (cause instanceof Invalid || cause instanceof library.ExecutionError) return cause;
       const vote = cause instanceof Contended || cause instanceof Lost ? new library.ResourceLockedError(cause.message) : cause;
       this.emit("error", vote);

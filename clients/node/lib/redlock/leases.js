@@ -6,6 +6,8 @@ import { fixedSpec } from "../fixed-lease.js";
 import { RELEASED_BY_VALUE } from "../revoke.js";
 import { ownerLabel } from "../settings.js";
 import { sha256 } from "./names.js";
+import { trackRelease } from "./pending-releases.js";
+import { SEVERAL_RESOURCES_REMEDY } from "./refusals.js";
 
 /** @import { Client } from "../client.js" */
 /** @import { FixedLeaseHandle } from "../types.js" */
@@ -15,11 +17,13 @@ import { sha256 } from "./names.js";
 /**
  * @typedef {object} HeldLease
  * @property {FixedLeaseHandle} handle
+ * @property {string[]} names
+ * @property {boolean} isLost
  * @property {{ expiration: number }} [lock] the latest `Lock` object, which a loss invalidates
  */
 
 /**
- * The leases of this process until their ends. Any instance can extend or release them.
+ * The leases of this process until their ends, by value. Any instance can extend or release them.
  * @type {Map<string, HeldLease>}
  */
 const held = new Map();
@@ -28,13 +32,16 @@ const held = new Map();
 const FAILOVER_TIMEOUT = 100;
 
 /** @param {LockIdentity} identity */
-const keyOf = ({ names, value }) => [value, ...[...names].sort()].join("\n");
+function findLease({ names, value }) {
+  const lease = held.get(value);
+  return lease?.names.length === names.length && names.every((name) => lease.names.includes(name)) ? lease : undefined;
+}
 
 /** @param {string} value the lock's secret value, which the public owner label must not reveal */
 const ownerSuffix = (value) => ` #${sha256(value).slice(0, 32)}`;
 
 /**
- * Acquires a lease for `duration`. `onLost` is called if it may end before that time.
+ * Acquires a lease for `duration`. `onLost` is called if it has a `lock`, and may end before that time.
  * @param {Client} client
  * @param {LockIdentity} identity
  * @param {{ duration: number, wait: number, onLost: (error: Error) => void }} options
@@ -42,30 +49,31 @@ const ownerSuffix = (value) => ` #${sha256(value).slice(0, 32)}`;
 export async function acquireLease(client, identity, { duration, wait, onLost }) {
   const { backend, owner } = client[INTERNALS]();
   const { names, value } = identity;
-  const key = keyOf(identity);
   let hasEnded = false;
   const observer = {
     onLost(/** @type {string} */ reason) {
-      const lock = held.get(key)?.lock;
-      if (lock) lock.expiration = 0;
+      const lease = held.get(value);
+      if (lease) lease.isLost = true;
+      if (!lease?.lock) return;
+      lease.lock.expiration = 0;
       onLost(lostError(names[0], reason, 0));
     },
     onEnded() {
       hasEnded = true;
-      held.delete(key);
+      held.delete(value);
     },
   };
 
-  const spec = fixedSpec(names, duration, wait, ownerLabel(owner, ownerSuffix(value)));
-  const handle = await backend.lockFixed(spec, observer).catch((error) => {
+  try {
+    const handle = await backend.lockFixed(fixedSpec(names, duration, wait, ownerLabel(owner, ownerSuffix(value))), observer);
+    /** @type {HeldLease} */
+    const lease = { handle, names, isLost: hasEnded, lock: undefined };
+    if (!hasEnded) held.set(value, lease);
+    return lease;
+  } catch (error) {
     if (!(error instanceof Invalid) || names.length === 1) throw error;
-    throw new Invalid(`${error.message}; lock at most 64 resources together, for at most \`limits.max_ttl\`, and then call \`extend\``);
-  });
-
-  /** @type {HeldLease} */
-  const lease = { handle };
-  if (!hasEnded) held.set(key, lease);
-  return lease;
+    throw new Invalid(`${error.message}; ${SEVERAL_RESOURCES_REMEDY}`);
+  }
 }
 
 /**
@@ -73,7 +81,7 @@ export async function acquireLease(client, identity, { duration, wait, onLost })
  * @param {LockIdentity} identity
  */
 export function requireLease(identity) {
-  const lease = held.get(keyOf(identity));
+  const lease = findLease(identity);
   if (lease) return lease;
   throw new Lost(`this process holds no lease of ${sanitize(identity.names[0])}; to extend a lock in another process, use \`detach\` and \`attach\``);
 }
@@ -96,12 +104,20 @@ export async function tryRevoke(client, name, value) {
  * Releases a lease of this or another process. Rejects with `Lost` if it had ended.
  * @type {(client: Client, identity: LockIdentity) => Promise<void>}
  */
-export async function releaseLease(client, identity) {
-  const key = keyOf(identity);
-  const lease = held.get(key);
-  held.delete(key);
+export const releaseLease = (client, identity) => trackRelease(identity.names, endLease(client, identity));
 
-  const revocation = { reason: RELEASED_BY_VALUE, ownerSuffix: ownerSuffix(identity.value) };
-  const releases = lease ? [lease.handle.release()] : identity.names.map((name) => client[INTERNALS]().backend.revoke({ name, ...revocation }));
-  if ((await Promise.all(releases)).includes(false)) throw lostError(identity.names[0], "it had ended before its release", 0);
+/** @type {typeof releaseLease} */
+async function endLease(client, identity) {
+  const lease = findLease(identity);
+  if (lease) held.delete(identity.value);
+
+  const wasHeld = await (lease ? lease.handle.release() : revokeByValue(client, identity));
+  if (!wasHeld) throw lostError(identity.names[0], "it had ended before its release", 0);
+}
+
+/** @type {(client: Client, identity: LockIdentity) => Promise<boolean>} */
+async function revokeByValue(client, { names, value }) {
+  const { backend } = client[INTERNALS]();
+  const revocations = names.map((name) => backend.revoke({ name, reason: RELEASED_BY_VALUE, ownerSuffix: ownerSuffix(value) }));
+  return (await Promise.all(revocations)).every(Boolean);
 }

@@ -2,6 +2,7 @@
 
 import { INTERNALS } from "../client.js";
 import { Invalid, sanitize } from "../errors.js";
+import { CUSTOM_SCRIPTS, warnAboutLaterStages } from "./refusals.js";
 
 /** @import { Client } from "../client.js" */
 /** @import { Stage } from "../../redlock.cjs" */
@@ -26,8 +27,9 @@ export function migrationSettings(settings, scripts) {
   }
   if (client !== undefined && !client?.[INTERNALS]) throw new Invalid("`client` must be a redlockd client, such as `new Client()`");
   // The library ignores a script that is not a function.
-  if (stage !== "redis" && Object.values(scripts).some((script) => typeof script === "function")) {
-    throw new Invalid("redlockd cannot run custom Lua scripts; remove them, or use the options of `Client.lock`");
+  if (Object.values(scripts).some((script) => typeof script === "function")) {
+    if (stage !== "redis") throw new Invalid(CUSTOM_SCRIPTS);
+    warnAboutLaterStages(CUSTOM_SCRIPTS);
   }
   return { stage, namespace, client };
 }
