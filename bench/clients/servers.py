@@ -99,12 +99,14 @@ def start_servers(binary: str, *options: str, distances: tuple[float, ...] = ())
     """Runs the lock nodes, the token counter and the given proxy binary on free loopback ports.
 
     `distances` has a round trip in milliseconds for each node. With it, the nodes issue the tokens.
+    A node at 0 has no relay.
     """
     with contextlib.ExitStack() as stack:
         ports_by_pid = dict(stack.enter_context(start_redis()) for _ in range(len(distances) or NODE_COUNT + 1))
         nodes = list(ports_by_pid.values())
         if distances:
-            nodes = [stack.enter_context(start_relay(port, ms / 1000)) for port, ms in zip(nodes, distances)]
+            placed = zip(nodes, distances)
+            nodes = [stack.enter_context(start_relay(port, ms / 1000)) if ms else port for port, ms in placed]
         else:
             options += ("--fencing-url", f"redis://127.0.0.1:{nodes.pop(0)}")
         pid, url = stack.enter_context(start_proxy(binary, nodes, "--nodes-bootstrap", "now", *options))

@@ -9,7 +9,7 @@ import { Client } from "../../../clients/node/index.js";
 /**
  * A function that acquires a lock, or resolves to `null` if it is held. `release` resolves to a
  * falsy value, or rejects, if it fails.
- * @typedef {(name: string) => Promise<{ token?: number, release(): Promise<unknown> } | null>} TryLock
+ * @typedef {(name: string) => Promise<{ token?: number, fencingToken?: number, release(): Promise<unknown> } | null>} TryLock
  */
 
 /** @typedef {{ name: string, isHeld: boolean, lastToken: number }} CheckedLock */
@@ -22,14 +22,20 @@ function connectRedlockd(proxy) {
   return (name) => client.tryLock(name, { ttl: TTL });
 }
 
-/** @type {(ports: string[]) => TryLock} */
-function connectNodeRedlock(ports) {
+/**
+ * Connects the sides `drop-in` and `node-redlock-defaults`, or the tuned `node-redlock`.
+ * @type {(side: string, proxy: string, ports: string[]) => TryLock}
+ */
+function connectNodeRedlock(side, proxy, ports) {
   // Unlike `import`, `require` finds the packages in NODE_PATH.
   const load = createRequire(import.meta.url);
   const { Redis } = load("ioredis");
-  const { default: Redlock, ExecutionError } = load("redlock");
-  const nodes = ports.map((port) => new Redis({ host: "127.0.0.1", port: Number(port), enableAutoPipelining: true }));
-  const redlock = new Redlock(nodes, { retryCount: 0 });
+  const { default: Redlock, ExecutionError } = load(side === "drop-in" ? "../../../clients/node/redlock.cjs" : "redlock");
+  Object.assign(process.env, { REDLOCKD_SERVER: proxy, REDLOCKD_STAGE: "redlockd", REDLOCKD_NAMESPACE: "bench" });
+
+  const isTuned = side === "node-redlock";
+  const nodes = ports.map((port) => new Redis({ host: "127.0.0.1", port: Number(port), enableAutoPipelining: isTuned }));
+  const redlock = new Redlock(nodes, isTuned ? { retryCount: 0 } : {});
   return (name) => redlock.acquire([name], TTL).catch((/** @type {unknown} */ error) => {
     if (error instanceof ExecutionError) return null;
     throw error;
@@ -47,9 +53,10 @@ async function runCaller(tryLock, lock, isContended, deadline) {
     if (!lease && isContended) continue;
     if (!lease) throw new Error(`the free lock ${lock.name} was refused`);
     if (lock.isHeld) throw new Error(`${lock.name} has two holders`);
-    if (lease.token !== undefined) {
-      if (lease.token <= lock.lastToken) throw new Error(`${lock.name}: token ${lease.token} follows ${lock.lastToken}`);
-      lock.lastToken = lease.token;
+    const token = lease.token ?? lease.fencingToken;
+    if (token !== undefined) {
+      if (token <= lock.lastToken) throw new Error(`${lock.name}: token ${token} follows ${lock.lastToken}`);
+      lock.lastToken = token;
     }
     lock.isHeld = true;
     if (isContended) await sleep(2);
@@ -61,7 +68,7 @@ async function runCaller(tryLock, lock, isContended, deadline) {
 }
 
 const [side, proxy, ...ports] = process.argv.slice(2);
-const tryLock = side === "redlockd" ? connectRedlockd(proxy) : connectNodeRedlock(ports);
+const tryLock = side === "redlockd" ? connectRedlockd(proxy) : connectNodeRedlock(side, proxy, ports);
 /** @type {CheckedLock[]} */
 const locks = [];
 for await (const line of createInterface({ input: process.stdin })) {
