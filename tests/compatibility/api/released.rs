@@ -325,7 +325,7 @@ fn redlockd__transport() {
 let _: fn(&redlockd::transport::Stream) -> redlockd::access::Shown = <redlockd::transport::Stream>::shown;
 }
 }
-mod commits_04e3ea4_0d6f4e7_362faa5_9f123b5_ad4384d_dbe9e5d {
+mod commits_04e3ea4_0d6f4e7_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlockd() {
 { use redlockd::{admin as _, args as _, cli as _, client as _, config as _, coordinator as _, dev as _, engine as _, fenced as _, grpc as _, metrics as _, mutants as _, node as _, proto as _, run as _}; }
@@ -1000,7 +1000,7 @@ fn redlockd__run() {
 { use redlockd::run::{StartError as _, run as _, start as _}; }
 }
 }
-mod commits_04e3ea4_0d6f4e7_9f123b5_ad4384d_dbe9e5d {
+mod commits_04e3ea4_0d6f4e7_2856f8f_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 implements!([T: Debug] [] redlock_client::FencedRegister<T>: Debug);
@@ -2859,7 +2859,7 @@ fn redlockd__commands__args() {
 { fn f(x: &redlockd::commands::args::AddedCommand) { match x { redlockd::commands::args::AddedCommand::Hold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Unhold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Limits { 0: _0 } => {} _ => {} } } }
 }
 }
-mod commits_0d6f4e7_362faa5_9f123b5_ad4384d_dbe9e5d {
+mod commits_0d6f4e7_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlockd() {
 { use redlockd::{check as _}; }
@@ -3057,7 +3057,7 @@ fn redlockd__node__tls() {
 { use redlockd::node::tls::{TlsError as _, client_config as _}; }
 }
 }
-mod commits_0d6f4e7_9f123b5_ad4384d_dbe9e5d {
+mod commits_0d6f4e7_2856f8f_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 implements!(redlock_client::DetachError: Debug + Send + Sync + std::error::Error + std::fmt::Display);
@@ -3411,7 +3411,6 @@ let _: fn(Arc<redlockd::coordinator::Coordinator>, &Arc<redlockd::coordinator::c
 { async fn f(a: &redlockd::coordinator::Coordinator, b: impl Iterator<Item = redlockd::engine::lease::LeaseId>) -> Vec<Option<(redlockd::engine::described::Described, Duration)>> { <redlockd::coordinator::Coordinator>::lease_metadata(a, b).await } }
 { async fn f(a: &redlockd::coordinator::Coordinator, b: redlockd::engine::quorum::NodeIndex, c: redlockd::engine::membership::MarkerChange) -> bool { <redlockd::coordinator::Coordinator>::change_record(a, b, c).await } }
 { async fn f(a: Arc<redlockd::coordinator::Coordinator>, b: redlockd::engine::quorum::NodeIndex) { <redlockd::coordinator::Coordinator>::run_subscription(a, b).await } }
-{ fn f(a: Arc<redlockd::coordinator::Coordinator>, b: redlockd::coordinator::attempt::AcquireSpec, c: tokio::sync::oneshot::Sender<Result<redlockd::coordinator::attempt::Grant, redlockd::coordinator::attempt::AcquireFailure>>) -> impl std::future::Future<Output = ()> { <redlockd::coordinator::Coordinator>::acquire_with_reply(a, b, c) } }
 { fn f(a: Arc<redlockd::coordinator::Coordinator>, b: redlockd::coordinator::attempt::AcquireSpec, c: tokio::sync::oneshot::Sender<Result<redlockd::coordinator::attempt::Grant, redlockd::coordinator::attempt::AcquireFailure>>) -> impl std::future::Future<Output = ()> { <redlockd::coordinator::Coordinator>::try_until_answered(a, b, c) } }
 { fn f<'a>(a: &redlockd::coordinator::Coordinator, b: impl Iterator<Item = &'a redlockd::engine::listing::Listed>, c: Instant) -> Vec<redlockd::coordinator::listing::HeldName> { <redlockd::coordinator::Coordinator>::to_listed_locks(a, b, c) } }
 { fn f<'this>(a: &'this redlockd::coordinator::Coordinator) -> &'this Arc<redlockd::coordinator::company::Company> { <redlockd::coordinator::Coordinator>::client_activity(a) } }
@@ -3528,7 +3527,6 @@ let _: &usize = &<redlockd::engine::history::Past>::MAX_EVENTS;
 let _: fn(&redlockd::engine::history::Event) -> bool = <redlockd::engine::history::Event>::is_notable;
 }
 fn redlockd__engine__lease() {
-let _ = <redlockd::engine::lease::LockValue>::in_form; // redlockd_engine::lease_identity::LeaseForm has no public path
 let _: fn(&redlockd::engine::lease::LockValue) -> bool = <redlockd::engine::lease::LockValue>::has_reserved_head;
 let _: fn(&redlockd::engine::lease::LockValue, redlockd::engine::lease::RequestKey) -> redlockd::engine::lease::LockValue = <redlockd::engine::lease::LockValue>::adopted;
 let _: fn(&redlockd::engine::lease::LockValue, u128) -> bool = <redlockd::engine::lease::LockValue>::is_for_request;
@@ -3538,7 +3536,6 @@ let _: fn(u128, Option<redlockd::engine::lease::RequestKey>, Option<&redlockd::e
 { fn f<'this>(a: &'this redlockd::engine::lease::LockName) -> Option<&'this str> { <redlockd::engine::lease::LockName>::subtree_root(a) } }
 }
 fn redlockd__engine__lessons() {
-let _ = <redlockd::engine::lessons::Held>::with_tombstones; // redlockd_engine::tombstone::Tombstones has no public path
 let _: fn(&mut redlockd::engine::lessons::Held, &[Arc<str>], redlockd::engine::lessons::Held) = <redlockd::engine::lessons::Held>::replace;
 let _: fn(&mut redlockd::engine::lessons::Lessons, &[(Arc<str>, redlockd::engine::lessons::Lesson)]) = <redlockd::engine::lessons::Lessons>::record_applied;
 let _: fn(&mut redlockd::engine::lessons::Lessons, Arc<str>, &redlockd::engine::reply::Stored) = <redlockd::engine::lessons::Lessons>::record_existing;
@@ -3638,8 +3635,6 @@ let _: fn(&redlockd::engine::round::Survey) -> bool = <redlockd::engine::round::
 { fn f(a: &redlockd::engine::round::LeaseRound, b: impl std::ops::Fn(&[u8]) -> bool) -> bool { <redlockd::engine::round::LeaseRound>::any_other_value(a, b) } }
 }
 fn redlockd__engine__routes() {
-let _ = <redlockd::engine::routes::Routes>::after; // redlockd_engine::routing_table::MigrationTransition has no public path
-let _ = <redlockd::engine::routes::Routes>::start; // redlockd_engine::routing_table::MigrationPhase has no public path
 let _: fn(&redlockd::engine::routes::Place, &str) -> bool = <redlockd::engine::routes::Place>::involves;
 let _: fn(&redlockd::engine::routes::Routes, &str) -> Option<u64> = <redlockd::engine::routes::Routes>::ballot_number;
 let _: fn(&redlockd::engine::routes::Routes, &str) -> bool = <redlockd::engine::routes::Routes>::has_prefix;
@@ -3672,7 +3667,6 @@ let _: fn(&redlockd::config::Config, &redlockd::groups::Groups) -> Result<redloc
 fn redlockd__groups() {
 let _ = <redlockd::groups::Groups>::acquire_and_send; // redlockd_cluster::coordinator::acquire::request::AcquireOptions has no public path
 let _ = <redlockd::groups::Groups>::acquire_with_options; // redlockd_cluster::coordinator::acquire::request::AcquireOptions has no public path
-let _ = <redlockd::groups::Groups>::list_unordered; // redlockd_engine::listing_progress::ListingPosition has no public path
 let _: fn(&Arc<redlockd::groups::Groups>, redlockd::coordinator::watch::Scope) -> Result<redlockd::groups::Watching, redlockd::coordinator::NoQuorum> = <redlockd::groups::Groups>::watch;
 let _: fn(&redlockd::groups::Groups) -> tokio_util::sync::WaitForCancellationFutureOwned = <redlockd::groups::Groups>::draining_owned;
 let _: fn(&redlockd::groups::Groups) -> u32 = <redlockd::groups::Groups>::suspend_count;
@@ -4002,7 +3996,7 @@ let _: fn(&redlockd::transport::Stream) -> redlockd::access::PeerCredentials = <
 let _: fn(&redlockd::transport::Stream) -> redlockd::access::PeerCredentials = <redlockd::transport::Stream>::shown;
 }
 }
-mod commits_0d6f4e7_9f123b5_dbe9e5d {
+mod commits_0d6f4e7_2856f8f_9f123b5_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 { fn f(x: &redlock_client::DetachError) { match x { redlock_client::DetachError::Lost { 0: _0 } => typed!(_0: redlock_client::Lost), redlock_client::DetachError::MinimumHold { 0: _0 } => typed!(_0: redlock_client::Lease), redlock_client::DetachError::Reentered { 0: _0 } => typed!(_0: redlock_client::Lease), _ => {} } } }
@@ -4220,6 +4214,25 @@ fn redlockd__text() {
 { use redlockd::text::{month_unit_warning as _}; }
 }
 }
+mod commits_0d6f4e7_9f123b5_ad4384d_dbe9e5d {
+use crate::*;
+fn redlockd__coordinator() {
+{ fn f(a: Arc<redlockd::coordinator::Coordinator>, b: redlockd::coordinator::attempt::AcquireSpec, c: tokio::sync::oneshot::Sender<Result<redlockd::coordinator::attempt::Grant, redlockd::coordinator::attempt::AcquireFailure>>) -> impl std::future::Future<Output = ()> { <redlockd::coordinator::Coordinator>::acquire_with_reply(a, b, c) } }
+}
+fn redlockd__engine__lease() {
+let _ = <redlockd::engine::lease::LockValue>::in_form; // redlockd_engine::lease_identity::LeaseForm has no public path
+}
+fn redlockd__engine__lessons() {
+let _ = <redlockd::engine::lessons::Held>::with_tombstones; // redlockd_engine::tombstone::Tombstones has no public path
+}
+fn redlockd__engine__routes() {
+let _ = <redlockd::engine::routes::Routes>::after; // redlockd_engine::routing_table::MigrationTransition has no public path
+let _ = <redlockd::engine::routes::Routes>::start; // redlockd_engine::routing_table::MigrationPhase has no public path
+}
+fn redlockd__groups() {
+let _ = <redlockd::groups::Groups>::list_unordered; // redlockd_engine::listing_progress::ListingPosition has no public path
+}
+}
 mod commits_0d6f4e7_ad4384d {
 use crate::*;
 fn redlock_proto() {
@@ -4247,6 +4260,141 @@ use crate::*;
 fn redlock_proto() {
 { fn f(x: &redlock_proto::CallFailed) { match x { redlock_proto::CallFailed { code, message, retry_after, field, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, field: String), } } }
 { fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>), } } }
+}
+}
+mod commits_2856f8f {
+use crate::*;
+fn redlockd__api__error() {
+// redlockd_cluster::coordinator::acquire::request::AcquireError has no public path
+}
+fn redlockd__coordinator() {
+{ async fn f(a: Arc<redlockd::coordinator::Coordinator>, b: redlockd::coordinator::attempt::AcquireSpec, c: tokio::sync::oneshot::Sender<Result<redlockd::coordinator::attempt::Grant, redlockd::coordinator::attempt::AcquireFailure>>) { <redlockd::coordinator::Coordinator>::acquire_with_reply(a, b, c).await } }
+}
+fn redlockd__coordinator__attempt() {
+// redlockd_cluster::coordinator::acquire::request::AcquireError has no public path
+// redlockd_cluster::coordinator::acquire::request::AcquireRequest has no public path
+}
+fn redlockd__engine__lease() {
+let _ = <redlockd::engine::lease::LockValue>::in_form; // redlockd_engine::lease::identity::LeaseForm has no public path
+}
+fn redlockd__engine__lessons() {
+let _ = <redlockd::engine::lessons::Held>::with_tombstones; // redlockd_engine::lease::tombstone::Tombstones has no public path
+}
+fn redlockd__engine__routes() {
+let _ = <redlockd::engine::routes::Routes>::after; // redlockd_engine::keyspace::routing_table::MigrationTransition has no public path
+let _ = <redlockd::engine::routes::Routes>::start; // redlockd_engine::keyspace::routing_table::MigrationPhase has no public path
+}
+fn redlockd__groups() {
+let _ = <redlockd::groups::Groups>::list_unordered; // redlockd_engine::inspection::listing_progress::ListingPosition has no public path
+}
+fn redlockd__node() {
+// redlockd_cluster::node::open_error::OpenError has no public path
+}
+fn redlockd__node__address() {
+// redlockd_cluster::node::address::ServerAddress has no public path
+}
+}
+mod commits_2856f8f_9f123b5 {
+use crate::*;
+fn redlock_client__address() {
+let _: fn(&redlock_client::address::Proxy) -> Option<tonic::metadata::AsciiMetadataValue> = <redlock_client::address::Proxy>::token;
+}
+fn redlock_client__text() {
+let _: fn(&str) -> std::borrow::Cow<'_, str> = redlock_client::text::shell_quote;
+{ use redlock_client::text::{shell_quote as _}; }
+}
+fn redlock_proto() {
+implements!(redlock_proto::RevokedHolder: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
+{ fn f(x: &redlock_proto::CallFailed) { match x { redlock_proto::CallFailed { code, message, retry_after, field, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, field: String, reason: String), } } }
+{ fn f(x: &redlock_proto::NodeStatus) { match x { redlock_proto::NodeStatus { node, role, state, detail, version, run_id, uptime, round_trip, queued, restarts, in_flight, quarantine_left, clock_offset, clock_drift_ratio, votes_lost, group, primary, name, standby, recovering, evicted_ago, resumed_ago, .. } => typed!(node: String, role: i32, state: i32, detail: String, version: String, run_id: String, uptime: Option<prost_types::Duration>, round_trip: Option<prost_types::Duration>, queued: u32, restarts: u64, in_flight: u32, quarantine_left: Option<prost_types::Duration>, clock_offset: Option<prost_types::Duration>, clock_drift_ratio: Option<f64>, votes_lost: u64, group: String, primary: String, name: String, standby: bool, recovering: bool, evicted_ago: Option<prost_types::Duration>, resumed_ago: Option<prost_types::Duration>), } } }
+{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, oldest_holds, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>, oldest_holds: Vec<redlock_proto::HeldLock>), } } }
+{ fn f(x: &redlock_proto::RenewFailed) { match x { redlock_proto::RenewFailed { code, message, retry_after, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
+{ fn f(x: &redlock_proto::RevokeResponse) { match x { redlock_proto::RevokeResponse { others, outcome, .. } => typed!(others: Vec<redlock_proto::RevokedHolder>, outcome: Option<redlock_proto::revoke_response::Outcome>), } } }
+{ fn f(x: &redlock_proto::RevokedHolder) { match x { redlock_proto::RevokedHolder { owner, lease, .. } => typed!(owner: String, lease: String), } } }
+{ fn f(x: &redlock_proto::SessionFailed) { match x { redlock_proto::SessionFailed { request, code, message, retry_after, reason, .. } => typed!(request: u64, code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
+{ fn f(x: &redlock_proto::WhoAmIResponse) { match x { redlock_proto::WhoAmIResponse { identity, unknown, lock, see, operate, force, max_hold, .. } => typed!(identity: String, unknown: String, lock: Vec<String>, see: Vec<String>, operate: bool, force: Vec<String>, max_hold: Option<prost_types::Duration>), } } }
+{ use redlock_proto::{RevokedHolder as _}; }
+}
+fn redlockd__client__text() {
+{ use redlockd::client::text::{shell_quote as _}; }
+}
+fn redlockd__config() {
+implements!(redlockd::config::ProxyConfig: Clone + Send + Sync + std::ops::Deref<Target = redlockd::config::Config> + std::ops::DerefMut);
+let _: fn(&redlockd::config::Layers) -> Result<redlockd::config::ProxyConfig, Vec<redlockd::config::ConfigError>> = <redlockd::config::ProxyConfig>::resolve;
+{ use redlockd::config::{ProxyConfig as _}; }
+}
+fn redlockd__node() {
+// redlockd_cluster::node::typed_operation::Operation has no public path
+}
+fn redlockd__proto() {
+{ use redlockd::proto::{RevokedHolder as _}; }
+}
+fn redlockd__proxy() {
+let _: fn(&redlockd::config::ProxyConfig, &redlockd::metrics::Registry, &mut tokio::task::JoinSet<()>) -> Result<Arc<redlockd::groups::Groups>, redlockd::proxy::StartError> = redlockd::proxy::start_configured;
+{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::run_configured(a, b, c, d).await } }
+{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken, e: Arc<tokio::sync::Notify>, f: tokio::sync::oneshot::Sender<()>) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::serve_configured(a, b, c, d, e, f).await } }
+{ use redlockd::proxy::{run_configured as _, serve_configured as _, start_configured as _}; }
+}
+fn redlockd__run() {
+{ use redlockd::run::{run_configured as _, serve_configured as _, start_configured as _}; }
+}
+fn redlockd__text() {
+{ use redlockd::text::{shell_quote as _}; }
+}
+}
+mod commits_2856f8f_9f123b5_dbe9e5d {
+use crate::*;
+fn redlock_client__text() {
+let _: fn(Duration) -> String = redlock_client::text::format_duration;
+{ use redlock_client::text::{format_duration as _}; }
+}
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::ListNodesResponse) { match x { redlock_proto::ListNodesResponse { nodes, quorum, voting, groups, routes, unoptimized_build, rejected_config, .. } => typed!(nodes: Vec<redlock_proto::NodeStatus>, quorum: u32, voting: u32, groups: Vec<redlock_proto::GroupStatus>, routes: Vec<redlock_proto::Route>, unoptimized_build: bool, rejected_config: String), } } }
+{ fn f(x: &redlock_proto::SetNodesRequest) { match x { redlock_proto::SetNodesRequest { nodes, group, dry_run, reason, on_data_loss, .. } => typed!(nodes: Vec<String>, group: String, dry_run: bool, reason: String, on_data_loss: String), } } }
+{ fn f(x: &redlock_proto::StoredSettings) { match x { redlock_proto::StoredSettings { nodes, pinned_nodes, max_ttl, pinned_max_ttl, grant_limit, list_change, max_ttl_change, differences, cluster_id, on_data_loss, .. } => typed!(nodes: Vec<String>, pinned_nodes: Vec<String>, max_ttl: Option<prost_types::Duration>, pinned_max_ttl: Option<prost_types::Duration>, grant_limit: Option<prost_types::Duration>, list_change: Option<redlock_proto::PendingChange>, max_ttl_change: Option<redlock_proto::PendingChange>, differences: Vec<String>, cluster_id: String, on_data_loss: String), } } }
+}
+fn redlockd__api__operators() {
+let _: fn(redlockd::coordinator::ServerView, redlock_proto::NodeRole) -> redlock_proto::NodeStatus = redlockd::api::operators::node_status;
+{ use redlockd::api::operators::{node_status as _}; }
+}
+fn redlockd__client__text() {
+{ use redlockd::client::text::{format_duration as _}; }
+}
+fn redlockd__commands__args() {
+implements!(redlockd::commands::args::AddedServerCommand: Debug + clap::FromArgMatches + clap::Subcommand);
+implements!(redlockd::commands::args::ReassignArgs: Debug + clap::Args + clap::FromArgMatches);
+let _: fn(redlockd::commands::args::AddedServerCommand) -> std::process::ExitCode = <redlockd::commands::args::AddedServerCommand>::run;
+{ fn f(x: &redlockd::commands::args::AddedCommand) { match x { redlockd::commands::args::AddedCommand::Hold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Unhold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Job { 0: _0 } => {} redlockd::commands::args::AddedCommand::Limits { 0: _0 } => {} _ => {} } } }
+{ fn f(x: &redlockd::commands::args::AddedServerCommand) { match x { redlockd::commands::args::AddedServerCommand::Reassign { 0: _0 } => typed!(_0: redlockd::commands::args::ReassignArgs), _ => {} } } }
+{ use redlockd::commands::args::{AddedServerCommand as _, ReassignArgs as _}; }
+}
+fn redlockd__coordinator__seating() {
+let _: fn(Arc<redlockd::coordinator::seating::Seating>) -> futures::future::BoxFuture<'static, ()> = <redlockd::coordinator::seating::Seating>::run;
+}
+fn redlockd__groups() {
+let _: fn(Arc<redlockd::groups::Groups>) -> futures::future::BoxFuture<'static, ()> = <redlockd::groups::Groups>::run_migrations;
+}
+fn redlockd__node__redis() {
+let _: fn(&str) -> String = redlockd::node::redis::sha1;
+}
+fn redlockd__server__grpc() {
+{ use redlockd::server::grpc::{timeout as _}; }
+}
+fn redlockd__server__grpc__timeout() {
+let _: fn(&http::HeaderMap) -> Option<Duration> = redlockd::server::grpc::timeout::timeout;
+{ use redlockd::server::grpc::timeout::{timeout as _}; }
+}
+fn redlockd__server__proto_descriptors() {
+let _: &[&[u8]] = &redlockd::server::proto_descriptors::DESCRIPTOR_SETS;
+{ use redlockd::server::proto_descriptors::{DESCRIPTOR_SETS as _}; }
+}
+fn redlockd__telemetry__otlp() {
+let _: fn(f64, bool) -> redlockd::telemetry::otlp::SamplingRule = <redlockd::telemetry::otlp::SamplingRule>::new;
+{ fn f(x: &redlockd::telemetry::otlp::SamplingRule) { match x { redlockd::telemetry::otlp::SamplingRule { ratio, follows_caller, .. } => typed!(ratio: f64, follows_caller: bool), } } }
+{ use redlockd::telemetry::otlp::{SamplingRule as _}; }
+}
+fn redlockd__text() {
+{ use redlockd::text::{format_duration as _}; }
 }
 }
 mod commits_362faa5 {
@@ -4881,109 +5029,6 @@ let _: fn(&redlockd::proto::watch_request::Scope) -> usize = <redlockd::proto::w
 fn redlockd__run() {
 { async fn f(a: redlockd::config::Config, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken) -> Result<(), redlockd::run::StartError> { redlockd::run::run(a, b, c, d).await } }
 { fn f(x: &redlockd::run::StartError) { exact(x).is::<Box<dyn std::error::Error + Send + Sync>>() } }
-}
-}
-mod commits_9f123b5 {
-use crate::*;
-fn redlock_client__address() {
-let _: fn(&redlock_client::address::Proxy) -> Option<tonic::metadata::AsciiMetadataValue> = <redlock_client::address::Proxy>::token;
-}
-fn redlock_client__text() {
-let _: fn(&str) -> std::borrow::Cow<'_, str> = redlock_client::text::shell_quote;
-{ use redlock_client::text::{shell_quote as _}; }
-}
-fn redlock_proto() {
-implements!(redlock_proto::RevokedHolder: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
-{ fn f(x: &redlock_proto::CallFailed) { match x { redlock_proto::CallFailed { code, message, retry_after, field, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, field: String, reason: String), } } }
-{ fn f(x: &redlock_proto::NodeStatus) { match x { redlock_proto::NodeStatus { node, role, state, detail, version, run_id, uptime, round_trip, queued, restarts, in_flight, quarantine_left, clock_offset, clock_drift_ratio, votes_lost, group, primary, name, standby, recovering, evicted_ago, resumed_ago, .. } => typed!(node: String, role: i32, state: i32, detail: String, version: String, run_id: String, uptime: Option<prost_types::Duration>, round_trip: Option<prost_types::Duration>, queued: u32, restarts: u64, in_flight: u32, quarantine_left: Option<prost_types::Duration>, clock_offset: Option<prost_types::Duration>, clock_drift_ratio: Option<f64>, votes_lost: u64, group: String, primary: String, name: String, standby: bool, recovering: bool, evicted_ago: Option<prost_types::Duration>, resumed_ago: Option<prost_types::Duration>), } } }
-{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, oldest_holds, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>, oldest_holds: Vec<redlock_proto::HeldLock>), } } }
-{ fn f(x: &redlock_proto::RenewFailed) { match x { redlock_proto::RenewFailed { code, message, retry_after, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
-{ fn f(x: &redlock_proto::RevokeResponse) { match x { redlock_proto::RevokeResponse { others, outcome, .. } => typed!(others: Vec<redlock_proto::RevokedHolder>, outcome: Option<redlock_proto::revoke_response::Outcome>), } } }
-{ fn f(x: &redlock_proto::RevokedHolder) { match x { redlock_proto::RevokedHolder { owner, lease, .. } => typed!(owner: String, lease: String), } } }
-{ fn f(x: &redlock_proto::SessionFailed) { match x { redlock_proto::SessionFailed { request, code, message, retry_after, reason, .. } => typed!(request: u64, code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
-{ fn f(x: &redlock_proto::WhoAmIResponse) { match x { redlock_proto::WhoAmIResponse { identity, unknown, lock, see, operate, force, max_hold, .. } => typed!(identity: String, unknown: String, lock: Vec<String>, see: Vec<String>, operate: bool, force: Vec<String>, max_hold: Option<prost_types::Duration>), } } }
-{ use redlock_proto::{RevokedHolder as _}; }
-}
-fn redlockd__client__text() {
-{ use redlockd::client::text::{shell_quote as _}; }
-}
-fn redlockd__config() {
-implements!(redlockd::config::ProxyConfig: Clone + Send + Sync + std::ops::Deref<Target = redlockd::config::Config> + std::ops::DerefMut);
-let _: fn(&redlockd::config::Layers) -> Result<redlockd::config::ProxyConfig, Vec<redlockd::config::ConfigError>> = <redlockd::config::ProxyConfig>::resolve;
-{ use redlockd::config::{ProxyConfig as _}; }
-}
-fn redlockd__node() {
-// redlockd_cluster::node::typed_operation::Operation has no public path
-}
-fn redlockd__proto() {
-{ use redlockd::proto::{RevokedHolder as _}; }
-}
-fn redlockd__proxy() {
-let _: fn(&redlockd::config::ProxyConfig, &redlockd::metrics::Registry, &mut tokio::task::JoinSet<()>) -> Result<Arc<redlockd::groups::Groups>, redlockd::proxy::StartError> = redlockd::proxy::start_configured;
-{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::run_configured(a, b, c, d).await } }
-{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken, e: Arc<tokio::sync::Notify>, f: tokio::sync::oneshot::Sender<()>) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::serve_configured(a, b, c, d, e, f).await } }
-{ use redlockd::proxy::{run_configured as _, serve_configured as _, start_configured as _}; }
-}
-fn redlockd__run() {
-{ use redlockd::run::{run_configured as _, serve_configured as _, start_configured as _}; }
-}
-fn redlockd__text() {
-{ use redlockd::text::{shell_quote as _}; }
-}
-}
-mod commits_9f123b5_dbe9e5d {
-use crate::*;
-fn redlock_client__text() {
-let _: fn(Duration) -> String = redlock_client::text::format_duration;
-{ use redlock_client::text::{format_duration as _}; }
-}
-fn redlock_proto() {
-{ fn f(x: &redlock_proto::ListNodesResponse) { match x { redlock_proto::ListNodesResponse { nodes, quorum, voting, groups, routes, unoptimized_build, rejected_config, .. } => typed!(nodes: Vec<redlock_proto::NodeStatus>, quorum: u32, voting: u32, groups: Vec<redlock_proto::GroupStatus>, routes: Vec<redlock_proto::Route>, unoptimized_build: bool, rejected_config: String), } } }
-{ fn f(x: &redlock_proto::SetNodesRequest) { match x { redlock_proto::SetNodesRequest { nodes, group, dry_run, reason, on_data_loss, .. } => typed!(nodes: Vec<String>, group: String, dry_run: bool, reason: String, on_data_loss: String), } } }
-{ fn f(x: &redlock_proto::StoredSettings) { match x { redlock_proto::StoredSettings { nodes, pinned_nodes, max_ttl, pinned_max_ttl, grant_limit, list_change, max_ttl_change, differences, cluster_id, on_data_loss, .. } => typed!(nodes: Vec<String>, pinned_nodes: Vec<String>, max_ttl: Option<prost_types::Duration>, pinned_max_ttl: Option<prost_types::Duration>, grant_limit: Option<prost_types::Duration>, list_change: Option<redlock_proto::PendingChange>, max_ttl_change: Option<redlock_proto::PendingChange>, differences: Vec<String>, cluster_id: String, on_data_loss: String), } } }
-}
-fn redlockd__api__operators() {
-let _: fn(redlockd::coordinator::ServerView, redlock_proto::NodeRole) -> redlock_proto::NodeStatus = redlockd::api::operators::node_status;
-{ use redlockd::api::operators::{node_status as _}; }
-}
-fn redlockd__client__text() {
-{ use redlockd::client::text::{format_duration as _}; }
-}
-fn redlockd__commands__args() {
-implements!(redlockd::commands::args::AddedServerCommand: Debug + clap::FromArgMatches + clap::Subcommand);
-implements!(redlockd::commands::args::ReassignArgs: Debug + clap::Args + clap::FromArgMatches);
-let _: fn(redlockd::commands::args::AddedServerCommand) -> std::process::ExitCode = <redlockd::commands::args::AddedServerCommand>::run;
-{ fn f(x: &redlockd::commands::args::AddedCommand) { match x { redlockd::commands::args::AddedCommand::Hold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Unhold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Job { 0: _0 } => {} redlockd::commands::args::AddedCommand::Limits { 0: _0 } => {} _ => {} } } }
-{ fn f(x: &redlockd::commands::args::AddedServerCommand) { match x { redlockd::commands::args::AddedServerCommand::Reassign { 0: _0 } => typed!(_0: redlockd::commands::args::ReassignArgs), _ => {} } } }
-{ use redlockd::commands::args::{AddedServerCommand as _, ReassignArgs as _}; }
-}
-fn redlockd__coordinator__seating() {
-let _: fn(Arc<redlockd::coordinator::seating::Seating>) -> futures::future::BoxFuture<'static, ()> = <redlockd::coordinator::seating::Seating>::run;
-}
-fn redlockd__groups() {
-let _: fn(Arc<redlockd::groups::Groups>) -> futures::future::BoxFuture<'static, ()> = <redlockd::groups::Groups>::run_migrations;
-}
-fn redlockd__node__redis() {
-let _: fn(&str) -> String = redlockd::node::redis::sha1;
-}
-fn redlockd__server__grpc() {
-{ use redlockd::server::grpc::{timeout as _}; }
-}
-fn redlockd__server__grpc__timeout() {
-let _: fn(&http::HeaderMap) -> Option<Duration> = redlockd::server::grpc::timeout::timeout;
-{ use redlockd::server::grpc::timeout::{timeout as _}; }
-}
-fn redlockd__server__proto_descriptors() {
-let _: &[&[u8]] = &redlockd::server::proto_descriptors::DESCRIPTOR_SETS;
-{ use redlockd::server::proto_descriptors::{DESCRIPTOR_SETS as _}; }
-}
-fn redlockd__telemetry__otlp() {
-let _: fn(f64, bool) -> redlockd::telemetry::otlp::SamplingRule = <redlockd::telemetry::otlp::SamplingRule>::new;
-{ fn f(x: &redlockd::telemetry::otlp::SamplingRule) { match x { redlockd::telemetry::otlp::SamplingRule { ratio, follows_caller, .. } => typed!(ratio: f64, follows_caller: bool), } } }
-{ use redlockd::telemetry::otlp::{SamplingRule as _}; }
-}
-fn redlockd__text() {
-{ use redlockd::text::{format_duration as _}; }
 }
 }
 mod commits_ad4384d {
