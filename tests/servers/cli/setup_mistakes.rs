@@ -2,11 +2,9 @@
 //!
 //! `bench/tests/deployments/setup_mistakes.rs` has the mistakes with the load generator.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use nix::pty::openpty;
 use redlockd::dev::redis_cluster::RedisCluster;
 use redlockd::proto::AcquireRequest;
 
@@ -135,12 +133,12 @@ impl Setup {
         let proxy = self.proxy.insert(proxy_on(&self.urls).spawn().await);
         proxy.wait_for_log("run `redlockd bootstrap`").await;
 
-        let terminal = openpty(None, None).unwrap();
+        let (reader, writer) = std::io::pipe().unwrap();
         let args = ["run", "early", "--server", &proxy.url(), "--", "true"];
-        let _run = Process::spawn(redlockd().args(args).stderr(terminal.slave));
+        let _run = Process::spawn(redlockd().args(args).stderr(writer));
 
         // The notice has a summary, and a line for each node.
-        let lines = BufReader::new(File::from(terminal.master)).lines();
+        let lines = BufReader::new(reader).lines();
         let read = tokio::task::spawn_blocking(|| lines.take(4).map(Result::unwrap).collect());
         tokio::time::timeout(TEST_TIMEOUT, read).await.unwrap().unwrap()
     }
