@@ -153,9 +153,9 @@ impl Bootstrap {
 
         if !self.unstarted.is_empty() {
             lines.push(format!(
-                "cannot use {}, and an incomplete group of servers is left unchanged; fix the errors \
-                 above, and repeat this command",
-self.unreachable.join(", ")
+                "cannot use {}, and an incomplete group of servers is left unchanged; fix the \
+                 errors above, and repeat this command",
+                self.unreachable.join(", ")
             ));
         }
         lines.extend(self.group_results());
