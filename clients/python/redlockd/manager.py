@@ -21,6 +21,9 @@ from .state import LeaseState
 
 T = TypeVar("T")
 
+#: Another way to free a lock whose lease a release has not found. Returns whether it freed it.
+ReleaseFallback = Callable[[], Awaitable[bool]]
+
 #: Seconds for which a call is retried while proxies or nodes are unavailable. For an acquire, this
 #: time starts when its wait ends.
 RETRY_TIMEOUT = 10.0
@@ -120,7 +123,13 @@ class LeaseManager:
         return await self.retry(attempt, clock.now() + self.retry_timeout)
 
     async def release(
-        self, lock_id: str, first: Proxy, expiry: float, hold_until: float, deadline: float | None = None
+        self,
+        lock_id: str,
+        first: Proxy,
+        expiry: float,
+        hold_until: float,
+        deadline: float | None = None,
+        fallback: ReleaseFallback | None = None,
     ) -> bool:
         """Releases a lease, and returns whether it was held. Retries until `deadline` or `expiry`.
 
@@ -139,17 +148,27 @@ class LeaseManager:
             except Unavailable as error:
                 may_have_released |= error._is_in_doubt
                 raise
+            if response.get("outcome") == "RELEASE_OUTCOME_RELEASED" or (fallback and await fallback()):
+                return True
             # The lease may have expired during the release, after the work had finished.
-            return response.get("outcome") == "RELEASE_OUTCOME_RELEASED" or may_have_released or clock.now() >= expiry
+            return may_have_released or clock.now() >= expiry
 
         return await self.retry(attempt, until, first)
 
-    def release_in_background(self, key: object, lock_id: str, first: Proxy, expiry: float, hold_until: float) -> None:
+    def release_in_background(
+        self,
+        key: object,
+        lock_id: str,
+        first: Proxy,
+        expiry: float,
+        hold_until: float,
+        fallback: ReleaseFallback | None = None,
+    ) -> None:
         """Runs `release` on the background thread. `key` stays in `releases` until that ends."""
 
         async def finish() -> None:
             try:
-                await self.release(lock_id, first, expiry, hold_until)
+                await self.release(lock_id, first, expiry, hold_until, fallback=fallback)
             finally:
                 self.releases.discard(key)
 

@@ -14,11 +14,11 @@ PROGRAM = os.environ.get("REDLOCKD") or str(Path(__file__).parents[3] / "target/
 class Proxy:
     """A redlockd process and its children."""
 
-    def __init__(self, *arguments):
+    def __init__(self, *arguments, listen="127.0.0.1:0"):
         environment = {name: value for name, value in os.environ.items() if not name.startswith("REDLOCKD")}
         # An unoptimized proxy on a busy machine can miss the default timeouts by itself.
         environment.update(REDLOCKD_NODES_TIMEOUT="500ms", REDLOCKD_FENCING_TIMEOUT="500ms")
-        command = [PROGRAM, *arguments, "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"]
+        command = [PROGRAM, *arguments, "--listen", listen, "--metrics-listen", "127.0.0.1:0"]
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         self._process = subprocess.Popen(command, **streams, text=True, env=environment)
         self.lines = []

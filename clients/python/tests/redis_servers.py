@@ -2,10 +2,12 @@
 
 import contextlib
 import os
+import random
 import socket
 import subprocess
 import tempfile
 import unittest
+import uuid
 
 from cluster import PROGRAM, Proxy
 from mock_proxy import until
@@ -27,6 +29,14 @@ def free_port():
         return listener.getsockname()[1]
 
 
+def stable_port():
+    """Returns a free port below the ephemeral range, which no connection takes during a restart."""
+    while True:
+        port = random.randrange(10_000, 20_000)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+
+
 def connect(port, is_cluster=False, module=redis, **options):
     return (module.RedisCluster if is_cluster else module.Redis)(host="127.0.0.1", port=port, **options)
 
@@ -36,20 +46,31 @@ def is_listening(port):
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+def has_loaded(port):
+    with connect(port) as client:
+        return not client.info("persistence")["loading"]
+
+
 class Deployment:
     """Runs the servers until `close`. `flags` go to the proxy."""
 
+    #: The proxy's database on a single server.
+    DATABASE = 9
+
     def __init__(self, *flags, is_cluster=False):
+        self._servers = {}
         self.is_cluster = is_cluster
         with contextlib.ExitStack() as self._stack:
             self.port = self._start_cluster() if is_cluster else self.start_redis()
-            url = f"redis+cluster://127.0.0.1:{self.port}" if is_cluster else f"redis://127.0.0.1:{self.port}/9"
+            address = f"127.0.0.1:{self.port}"
+            url = f"redis+cluster://{address}" if is_cluster else f"redis://{address}/{self.DATABASE}"
             nodes = ["--nodes-urls", url, "--nodes-key-prefix", "redlockd-lock:", "--nodes-timeout", "2s", *flags]
             subprocess.run([PROGRAM, "bootstrap", *nodes], env={}, check=True, capture_output=True)
 
-            self.proxy = self._stack.enter_context(Proxy("serve", *nodes, "--drain-delay", "0s"))
+            self._proxy_arguments = ["serve", *nodes, "--drain-delay", "0s"]
+            self.proxy = self._stack.enter_context(Proxy(*self._proxy_arguments, listen=f"127.0.0.1:{stable_port()}"))
             self.client = self._stack.enter_context(redlockd.Client(self.proxy.url))
-            self.client.lock("ready", ttl=2, wait=60).acquire().detach()
+            self.wait_until_ready()
             self.redis = self._stack.enter_context(self.connect())
             self._stack = self._stack.pop_all()
 
@@ -64,14 +85,35 @@ class Deployment:
         settings = {"REDLOCKD_SERVER": self.proxy.url, "REDLOCKD_STAGE": stage, "REDLOCKD_NAMESPACE": "shop"}
         return {**os.environ, **settings, "REDIS_PORT": str(self.port)}
 
+    def restart_proxy(self):
+        self.proxy.end()
+        self.proxy = self._stack.enter_context(Proxy(*self._proxy_arguments, listen=self.proxy.address))
+        self.wait_until_ready()
+
+    def wait_until_ready(self):
+        self.client.lock(uuid.uuid4().hex, ttl=2, wait=60).acquire().detach()
+
+    def restart_redis(self):
+        """Restarts a single server cleanly, with all its data."""
+        server, directory = self._servers[self.port]
+        self.redis.config_set("save", "3600 1")
+        self.redis.connection_pool.disconnect()
+        server.terminate()
+        server.wait()
+        self._run_redis(self.port, server.args, directory)
+
     def start_redis(self, *options):
-        port = free_port()
+        port = stable_port()
         directory = self._stack.enter_context(tempfile.TemporaryDirectory())
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", *options]
+        self._run_redis(port, command, directory)
+        return port
+
+    def _run_redis(self, port, command, directory):
         server = self._stack.enter_context(subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL))
         self._stack.callback(server.kill)
-        until("Redis to listen", lambda: is_listening(port))
-        return port
+        self._servers[port] = server, directory
+        until("Redis to respond", lambda: is_listening(port) and has_loaded(port))
 
     def _start_cluster(self):
         members = []

@@ -2,6 +2,8 @@
 
 import asyncio
 import hashlib
+import importlib.util
+import itertools
 import os
 import signal
 import subprocess
@@ -11,12 +13,14 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
+from awaited import awaited
 from mock_case import UNAVAILABLE, MockTestCase, override
-from mock_proxy import until
+from mock_proxy import lock_service, until
 from redis_servers import Deployment, redis
 
 import redlockd
 from redlockd import clock, redis_py
+from redlockd.redis_py import unsupported
 from redlockd.redis_py.settings import lock_name
 from redlockd.redis_py.timed_lease import TimedLease
 from redlockd.testing import FakeService
@@ -153,7 +157,72 @@ atexit.register(lock.release)
         self.assertRaisesRegex(redlockd.Invalid, "lua_extend", lock.extend, 1)
         self.assertRaisesRegex(redlockd.Invalid, "lua_reacquire", lock.reacquire)
         self.assertRaisesRegex(redlockd.Invalid, "lua_release", lock.acquire)
-        self.assertRaisesRegex(redis.ResponseError, "max_hold", self.lock(timeout=1e7).acquire)
+        for timeout in (1e7, 1e7, sys.maxsize):
+            self.assertRaisesRegex(redis.ResponseError, "limits.max_hold", self.lock(timeout=timeout).acquire)
+
+    def test_the_first_stage_warns_once_about_each_call_that_a_later_one_refuses(self):
+        proxy = self.start()
+        self.locks = self.client(proxy)
+        with patch.object(unsupported, "_logged_kinds", set()), self.assertLogs("redlockd") as logs:
+            with self.lock("redis", timeout=400 * 86_400) as lock:
+                lock.extend(1)
+                lock.reacquire()
+            self.assertEqual(logs.output, [])
+
+            for _ in range(2):
+                with self.lock("redis", timeout=401 * 86_400) as lock:
+                    copy = self.lock("redis", timeout=60)
+                    copy.local.token = lock.local.token
+                    self.assertTrue(copy.reacquire())
+                    lock.lua_extend = self.redis.register_script("return 1")
+                    self.assertTrue(lock.extend(1))
+
+        self.assertRegex("\n".join(logs.output), r"\A.*limits.max_hold.*\n.*token alone.*\n.*lua_extend.*\Z")
+        self.assertEqual(proxy.accepted, 0)
+
+    def test_a_subclass_with_its_own_do_release_leaves_no_lease(self):
+        class Blocking(redis.lock.Lock):
+            def do_release(self, token):
+                if not self.redis.delete(self.name):
+                    raise LockNotOwnedError
+
+        class Async(redis.asyncio.lock.Lock):
+            async def do_release(self, token):
+                await self.redis.delete(self.name)
+
+        self.addCleanup(redis_py.uninstall)
+        clients = {Blocking: self.redis, Async: self.enter(awaited(self.deployment.connect))}
+        for stage, kind, is_copy in itertools.product(("redis", "both", "redlockd"), clients, (False, True)):
+            with self.subTest(stage=stage, kind=kind.__name__, is_copy=is_copy):
+                redis_py.install(stage=stage, namespace="shop", client=self.locks)
+                lock, copy = (clients[kind].lock(self.key, lock_class=kind) for _ in range(2))
+                self.assertTrue(lock.acquire(blocking=False))
+                copy.local.token = lock.local.token
+                (copy if is_copy else lock).release()
+                self.assertFalse(lock.locked())
+
+        lost = self.redis.lock(self.key, lock_class=Blocking)
+        self.assertTrue(lost.acquire(blocking=False))
+        lost.force_release()
+        self.assertRaises(LockNotOwnedError, lost.release)
+
+    def test_locks_that_only_resemble_those_of_a_broker_move(self):
+        lock_class = redis_py.Lock.configured(stage="redlockd", namespace="shop", client=self.locks)
+        pipeline = self.redis.pipeline()
+        for client, name, moves in (
+            (self.redis, "unacked_mutex", False),
+            (pipeline, "autoclaim:a", False),
+            (self.redis, "my_unacked_mutex", True),
+            (self.redis, "autoclaim:a", True),
+            (pipeline, self.key, True),
+        ):
+            with lock_class(client, name, timeout=60) as lock:
+                self.assertIs(lock.fencing_token is not None, moves, name)
+
+    @unittest.skipUnless(importlib.util.find_spec("celery"), "Celery is not installed")
+    def test_the_mutex_of_celery_stays_in_redis_under_any_name(self):
+        program = "from kombu.transport.redis import Mutex\nwith Mutex(r, key, 300): assert r.exists(key)"
+        self.assertEqual(self.start_program(program).wait(), 0)
 
 
 class BeyondTheMaximumTtl(DropInCase):
@@ -188,6 +257,110 @@ class BeyondTheMaximumTtl(DropInCase):
         self.assertFalse(self.lock().acquire(blocking=False))
         frozen.send_signal(signal.SIGCONT)
         self.assertEqual(frozen.wait(), 0)
+
+
+class Quarantine(DropInCase):
+    flags = BeyondTheMaximumTtl.flags
+
+    def test_a_holder_frees_its_long_lock_after_a_restart(self):
+        direct = [self.hold(stage, stage, timeout=3_600) for stage in ("both", "redlockd")]
+        abandoned = self.hold(suffix="abandoned", timeout=3_600)
+        replaced = self.hold(suffix="replaced", timeout=3_600)
+        replaced.force_release()
+        successor = self.hold(suffix="replaced", timeout=3_600)
+
+        self.deployment.restart_redis()
+        self.deployment.wait_until_ready()
+
+        for lock in direct:
+            self.assertRaises(LockNotOwnedError, lock.reacquire)
+            self.assertTrue(lock.owned())
+            lock.release()
+            self.assertFalse(lock.locked())
+
+        with patch.object(TimedLease, "release", side_effect=redlockd.Unavailable("no quorum")):
+            self.assertRaises(redis.ConnectionError, abandoned.release)
+        until("the background release", lambda: not abandoned.locked())
+
+        self.assertRaises(LockNotOwnedError, replaced.release)
+        self.assertTrue(successor.owned())
+
+
+class Requests(DropInCase):
+    def setUp(self):
+        super().setUp()
+        self.limits = {"ttl": 300, "holdFor": 86_400}
+        self.responses = {"Revoke": (200, {"deleted": {}})}
+        self.proxy = self.start(self.respond)
+        self.locks = self.client(self.proxy)
+
+    def respond(self, call, message):
+        if call == "Acquire":
+            for field, limit in self.limits.items():
+                if float(message.get(field, "0s")[:-1]) > limit:
+                    return 400, {"code": "invalid_argument", "message": f"{field}: too long"}
+            message = {"ttl": "10s", **message}
+        return self.responses.get(call) or lock_service(call, message)
+
+    def forms_sent(self, timeout):
+        self.proxy.calls.clear()
+        self.hold(timeout=timeout).release()
+        return [field for each in self.proxy.messages("Acquire") for field in self.limits if field in each]
+
+    def report_holder(self, **fields):
+        owner = self.proxy.messages("Acquire")[-1]["owner"]
+        self.responses["Get"] = 200, {"held": {"owner": owner, "lease": "1", **fields}}
+
+    def test_a_refused_ttl_is_avoided_for_a_minute(self):
+        self.assertEqual(self.forms_sent(3_600), ["ttl", "holdFor"])
+        for timeout in (3_600, 7_200, 3_599):
+            self.assertEqual(self.forms_sent(timeout), ["holdFor"])
+        self.assertEqual(self.forms_sent(301), ["ttl", "holdFor"])
+        self.assertEqual(self.forms_sent(300), ["ttl"])
+
+        self.limits["ttl"] = 3_600
+        now = clock.now
+        with patch.object(clock, "now", lambda: now() + 61):
+            self.assertEqual(self.forms_sent(3_600), ["ttl"])
+
+    def test_a_refused_hold_is_retried_with_its_ttl(self):
+        self.forms_sent(3_600)
+        self.limits.update(ttl=3_600, holdFor=0)
+        self.assertEqual(self.forms_sent(3_600), ["holdFor", "ttl"])
+        self.assertEqual(self.forms_sent(3_600), ["ttl"])
+
+    def test_a_lock_without_a_timeout_does_not_start_with_the_default_ttl(self):
+        for max_ttl, renewals in ((300, 0), (120, 1)):
+            self.limits["ttl"] = max_ttl
+            with self.lock():
+                self.assertEqual(len(self.proxy.messages("Renew")), renewals)
+
+    def test_a_grant_that_is_lost_is_never_returned(self):
+        self.limits["ttl"] = 120
+        self.responses["Renew"] = 200, {"lost": {}}
+        self.assertFalse(self.lock("both").acquire(blocking=False))
+        self.assertFalse(self.redis.exists(self.key))
+
+    def test_only_a_release_without_the_token_is_a_revocation(self):
+        self.hold(token="job", timeout=60)
+        self.report_holder()
+        self.lock().do_release("job")
+        self.lock().force_release()
+        reasons = [each["reason"] for each in self.proxy.messages("Revoke")]
+        self.assertEqual(reasons, ["released with the lock's token", "released by name"])
+
+    def test_a_background_release_spares_a_later_lease_with_the_same_token(self):
+        for is_released in (False, True):
+            lock = self.hold(token="job", timeout=3_600)
+            self.report_holder(released=is_released)
+            self.responses["Release"] = UNAVAILABLE
+            manager = self.locks._ensure_engine().manager
+            with patch.object(manager, "retry_timeout", 0):
+                self.assertRaises(redis.ConnectionError, lock.release)
+
+            self.responses["Release"] = 200, {"outcome": "RELEASE_OUTCOME_NOT_HELD"}
+            until("the release", lambda manager=manager: not manager.releases)
+            self.assertEqual(len(self.proxy.messages("Revoke")), is_released)
 
 
 class Failures(DropInCase):
@@ -292,6 +465,23 @@ class Failures(DropInCase):
 
         asyncio.run(cancel())
         until("both releases", lambda: not self.lock("both").locked())
+
+    def test_a_wait_that_ends_on_a_blocked_loop_gets_a_last_attempt(self):
+        def block():
+            until("the end of the wait", lambda: not self.service._table._queue)
+            self.service.free(self.name)
+            time.sleep(0.6)
+
+        async def wait():
+            lock_class = redis_py.AsyncLock.configured(stage="redlockd", namespace="shop", client=self.locks)
+            async with self.deployment.connect(module=redis.asyncio) as client:
+                acquire = asyncio.create_task(client.lock(self.key, lock_class=lock_class).acquire(blocking_timeout=2))
+                await asyncio.to_thread(until, "the waiter", lambda: self.service._table._queue)
+                block()
+                return await acquire
+
+        self.service.hold(self.name)
+        self.assertTrue(asyncio.run(wait()))
 
     def test_a_slow_release_keeps_the_token_of_the_next_task(self):
         class Overtaken(redis_py.AsyncLock.configured(stage="redlockd", namespace="shop", client=self.locks)):

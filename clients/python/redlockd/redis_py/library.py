@@ -10,7 +10,7 @@ import redis.asyncio.lock
 import redis.lock
 from redis import exceptions
 
-from ..errors import Error, Invalid, NotAllowed, Unavailable
+from ..errors import Error, NotAllowed, Unavailable
 
 #: The attributes of redis-py's classes before `install` has replaced any.
 BLOCKING = SimpleNamespace(**vars(redis.lock.Lock))
@@ -18,6 +18,9 @@ ASYNCIO = SimpleNamespace(**vars(redis.asyncio.lock.Lock))
 
 #: Whether an extension to zero or less changes nothing. In older versions, it deletes the key.
 IGNORES_EMPTY_EXTENSION = "<= 0" in BLOCKING.LUA_EXTEND_SCRIPT
+
+#: The errors of a command that may not have reached Redis.
+NETWORK_ERRORS = (exceptions.ConnectionError, exceptions.TimeoutError, OSError)
 
 # The SHA-256 of RedBeat's `LUA_EXTEND_TO_SCRIPT`, with one space between its words.
 _REDBEAT_SCRIPT = "b39a6eec215c12cc8e657136284fe9a375c8b153b515917fa6a09b92a76e3b26"
@@ -46,27 +49,13 @@ def has_redbeat_script(lock: Any) -> bool:
     return hashlib.sha256(" ".join(words).encode()).hexdigest() == _REDBEAT_SCRIPT
 
 
-def require_script(script: object, original: str, attribute: str) -> None:
-    """Raises `Invalid` if the application has replaced one of the lock's Lua scripts."""
-    if getattr(script, "script", None) != original:
-        raise Invalid(
-            f"redlockd cannot run the custom script in {attribute}; "
-            "remove it, and call release(), force_release() or extend(seconds, replace_ttl=True) instead"
-        )
-
-
 def not_owned(lock: Any, action: str) -> Exception:
     """Returns redis-py's error for a lock that has ended."""
-    return _named(exceptions.LockNotOwnedError(f"Cannot {action} a lock that's no longer owned"), lock)
+    return with_lock_name(exceptions.LockNotOwnedError(f"Cannot {action} a lock that's no longer owned"), lock)
 
 
-def not_acquired_here(lock: Any, action: str) -> Exception:
-    """Returns the error for an extension by an object that has only the lock's token."""
-    advice = "use the Lock object that acquired it, with thread_local=False on another thread"
-    return _named(exceptions.LockError(f"Cannot {action} a lock by its token alone; {advice}"), lock)
-
-
-def _named(error: Exception, lock: Any) -> Exception:
+def with_lock_name(error: Exception, lock: Any) -> Exception:
+    """Adds the lock's name to a `LockError`, and returns that error."""
     vars(error)["lock_name"] = lock.name  # Early versions of redis-py 5 have no such argument.
     return error
 

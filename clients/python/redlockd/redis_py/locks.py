@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import math
+from collections.abc import Awaitable
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
@@ -19,6 +20,7 @@ from ..coroutines import run_blocking
 from .drivers import AsyncDriver, Driver
 from .settings import read_settings
 from .stages import Attempt, StagedLock
+from .task_queues import mark_if_called_by_broker
 
 L = TypeVar("L")
 
@@ -74,6 +76,7 @@ class Lock(_Additions, redis.lock.Lock):
         token: str | bytes | None = None,
     ) -> bool:
         """Acquires the locks of the stage within one `blocking_timeout`. Returns whether it did."""
+        mark_if_called_by_broker(self)
         previous = _attempt.set(_plan_attempt(self, sleep, blocking, blocking_timeout, token))
         try:
             return bool(_BLOCKING.original.acquire(self, sleep, blocking, blocking_timeout, token))
@@ -91,6 +94,15 @@ class Lock(_Additions, redis.lock.Lock):
     def owned(self) -> bool:
         """Returns whether this object's token holds the lock."""
         return run_blocking(_staged(self).owned())
+
+    def release(self) -> None:
+        """Releases the locks of the stage, even if a subclass replaces `do_release`."""
+        if _may_leave_lease(self):
+            run_blocking(
+                _staged(self).release_with_override(self.local.token, lambda: _BLOCKING.original.release(self))
+            )
+        else:
+            _BLOCKING.original.release(self)
 
     def do_release(self, expected_token: str | bytes) -> None:
         """Releases the lock of a token, which may come from another process."""
@@ -133,6 +145,7 @@ class AsyncLock(_Additions, redis.asyncio.lock.Lock):
 
     async def locked(self) -> bool:
         """Returns whether anyone holds the lock."""
+        mark_if_called_by_broker(self)
         return await _staged(self, _ASYNCIO).locked()
 
     async def owned(self) -> bool:
@@ -147,12 +160,18 @@ class AsyncLock(_Additions, redis.asyncio.lock.Lock):
             staged = _staged(self, _ASYNCIO)
             released = staged.last_grant
             try:
-                await _ASYNCIO.original.release(self)
+                await _start_release(self)
             finally:
                 # redis-py 7.4 clears any token, and a queued waiter can overtake the release's response.
                 grant = staged.last_grant
                 if grant is not None and grant is not released and not grant.is_settled:
                     self.local.token = grant.token
+
+    else:
+
+        def release(self) -> Awaitable[None]:  # type: ignore[misc]
+            """Releases the locks of the stage, even if a subclass replaces `do_release`."""
+            return _start_release(self)
 
     async def do_release(self, expected_token: str | bytes) -> None:
         """Releases the lock of a token, which may come from another process."""
@@ -200,6 +219,25 @@ def _staged(lock: object, driver: Driver = _BLOCKING) -> StagedLock:
     if not hasattr(lock, _SETTINGS):
         setattr(lock, _SETTINGS, read_settings())
     return StagedLock(lock, getattr(lock, _SETTINGS), driver)
+
+
+def _is_overridden(lock: Any, method: str) -> bool:
+    return getattr(getattr(lock, method), "__func__", None) not in (getattr(Lock, method), getattr(AsyncLock, method))
+
+
+def _may_leave_lease(lock: Any) -> bool:
+    """Returns whether a subclass has its own `do_release`, unless its `do_acquire` takes no lease."""
+    if not _is_overridden(lock, "do_release"):
+        return False
+    return not _is_overridden(lock, "do_acquire") or _staged(lock).last_grant is not None
+
+
+def _start_release(lock: Any) -> Awaitable[None]:
+    token = lock.local.token
+    release: Awaitable[None] = _ASYNCIO.original.release(lock)
+    if _may_leave_lease(lock):
+        return _staged(lock, _ASYNCIO).release_with_override(token, lambda: release)
+    return release
 
 
 def _plan_attempt(

@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import logging
 import math
 import os
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Callable, NamedTuple, TypeVar
 
-from redis.exceptions import LockNotOwnedError, RedisClusterException, RedisError, ResponseError
+from redis.exceptions import LockError, LockNotOwnedError, RedisClusterException, RedisError, ResponseError
 
 from .. import clock
 from ..options import default_owner
-from . import library
+from . import library, releases, task_queues, unsupported
 from .drivers import Driver
 from .settings import Settings, lock_name
-from .timed_lease import TimedLease
+from .timed_lease import RELEASED_WITH_TOKEN, TimedLease
 
 T = TypeVar("T")
 
 # An owner label has at most 128 bytes. It names the process, and ends with a hash of the token.
 _MAX_PROCESS_LABEL_BYTES = 88
 _TOKEN_HASH_DIGITS = 32
+
+# An attempt counts as refused after this many grants have expired before the caller could run.
+_MAX_LOST_GRANTS = 3
+
+# Seconds after the end of a wait from which a refusal shows that the caller was blocked.
+_LATE_REFUSAL = 0.5
+
+# Seconds for which a cancelled release still waits for Redis. It then continues on its own.
+_MAX_CANCELLATION_DELAY = 0.1
 
 _REDIS_ERRORS = (RedisError, RedisClusterException)
 
@@ -57,7 +67,8 @@ class StagedLock:
 
     def __init__(self, lock: Any, settings: Settings, driver: Driver) -> None:
         self._lock = lock
-        self._settings = settings
+        self._stays_in_redis = task_queues.is_broker_lock(lock)
+        self._settings = settings._replace(uses_redis=True, uses_redlockd=False) if self._stays_in_redis else settings
         self._driver = driver
         self._original = driver.original
 
@@ -89,10 +100,31 @@ class StagedLock:
     def _owner_suffix(self, token: object) -> str:
         return " token:" + hashlib.sha256(library.encode(self._lock, token)).hexdigest()[:_TOKEN_HASH_DIGITS]
 
+    def _refuse_or_warn(self, call: unsupported.UnsupportedCall) -> None:
+        if self._settings.uses_redlockd:
+            raise call.error
+        if not self._stays_in_redis:
+            call.warn_once(self._lock.name)
+
+    def _check_script(self, attribute: str, original: str) -> None:
+        if getattr(getattr(self._lock, attribute), "script", None) != original:
+            self._refuse_or_warn(unsupported.custom_script(attribute))
+
+    async def _wait_for_release(self) -> None:
+        if releases.running and self._name in releases.running:
+            await self._driver.proxy(self._settings.client._ensure_engine(), releases.wait(self._name))
+
     # Acquiring
 
     async def acquire(self, token: object, attempt: Attempt) -> bool:
         """Tries the key once, and then waits for the lease. redis-py's loop repeats this call."""
+        self._check_script("lua_release", self._original.LUA_RELEASE_SCRIPT)
+        if self._lock.timeout and _truncate(self._lock.timeout) > unsupported.MAX_TIMEOUT:
+            self._refuse_or_warn(unsupported.excessive_timeout(self._lock.timeout))
+
+        if clock.now() >= attempt.deadline:
+            await self._wait_for_release()
+
         lease = None
         if self._settings.uses_redlockd:
             lease = await self._acquire_with_lease(token, attempt)
@@ -105,14 +137,48 @@ class StagedLock:
         return True
 
     async def _acquire_with_lease(self, token: object, attempt: Attempt) -> TimedLease | None:
-        library.require_script(self._lock.lua_release, self._original.LUA_RELEASE_SCRIPT, "lua_release")
         timeout = _truncate(self._lock.timeout) if self._lock.timeout else math.inf
         if timeout <= 0:
             raise ResponseError(f"invalid expire time: the timeout must be at least 0.001, got {self._lock.timeout}")
 
+        for _ in range(_MAX_LOST_GRANTS):
+            lease = TimedLease(self._settings.client, self._name)
+            may_wait = clock.now() < attempt.deadline
+            if not await self._take_locks(token, lease, timeout, attempt):
+                if may_wait and clock.now() > attempt.deadline + _LATE_REFUSAL:
+                    continue  # redis-py also polls once more when a blocked loop resumes.
+                return None
+            # Nothing may be awaited between this check and the return to the application.
+            if lease.is_fresh or await self._refresh_or_release(token, lease):
+                return lease
+        return None
+
+    async def _refresh_or_release(self, token: object, lease: TimedLease) -> bool:
+        """Restarts the timeout of a grant that a blocked caller sees late. Returns whether it is held."""
+        uses_redis = self._settings.uses_redis
+        try:
+            has_lease = await self._driver.proxy(lease.engine, lease.refresh())
+            if has_lease and (not uses_redis or await self._refresh_key(token)) and lease.has_time_left:
+                return True
+
+            await self._driver.proxy(lease.engine, lease.release())
+            if uses_redis:
+                await self._release_key(token)
+            return False
+        except BaseException as error:
+            await self._abandon(token, lease, uses_redis, error)
+            raise
+
+    async def _abandon(self, token: object, lease: TimedLease, has_key: bool, cause: BaseException) -> None:
+        lease.abandon()
+        if has_key and not isinstance(cause, GeneratorExit):
+            with contextlib.suppress(*_REDIS_ERRORS):
+                await self._release_key(token)
+
+    async def _take_locks(self, token: object, lease: TimedLease, timeout: float, attempt: Attempt) -> bool:
+        """Takes the lease and, in `both`, the key. Holds neither unless it returns true."""
         process = default_owner(os.getpid()).encode()[:_MAX_PROCESS_LABEL_BYTES].decode(errors="ignore")
         owner = process + self._owner_suffix(token)
-        lease = TimedLease(self._settings.client, self._name)
         has_key = False
 
         async def take_lease(deadline: float) -> bool:
@@ -121,35 +187,32 @@ class StagedLock:
 
         try:
             if not self._settings.uses_redis:
-                return lease if await take_lease(attempt.deadline) else None
+                return await take_lease(attempt.deadline)
 
             has_key = await self._take_key(token)
             if not has_key:
-                return None
+                return False
 
             if await take_lease(clock.now()):
                 if await self._refresh_key(token):
-                    return lease
+                    return True
             else:
                 # A waiter that is killed must not leave a key, which may have no timeout.
                 await self._release_key(token)
                 has_key = False
                 if clock.now() >= attempt.deadline or not await take_lease(attempt.deadline):
-                    return None
+                    return False
                 if await self._take_key(token):
-                    return lease
+                    return True
 
             await self._driver.proxy(lease.engine, lease.release())
             if has_key:  # A lagging replica may have hidden it.
                 await self._release_key(token)
-            return None
+            return False
         except BaseException as error:
-            lease.abandon()
             # A cancelled SET may have run. If it has not, a reused token may be another holder's.
             was_cancelled = self._settings.uses_redis and not isinstance(error, _REDIS_ERRORS)
-            if (has_key or (was_cancelled and attempt.has_unique_token)) and not isinstance(error, GeneratorExit):
-                with contextlib.suppress(*_REDIS_ERRORS):
-                    await self._release_key(token)
+            await self._abandon(token, lease, has_key or (was_cancelled and attempt.has_unique_token), error)
             raise
 
     async def _take_key(self, token: object) -> bool:
@@ -170,6 +233,7 @@ class StagedLock:
 
     async def locked(self) -> bool:
         """Returns whether anyone holds the key or the lease."""
+        await self._wait_for_release()
         if self._settings.uses_redis and await self._driver.redis(self._original.locked(self._lock)):
             return True
         return self._settings.uses_redlockd and await self._find_lease_id(None) is not None
@@ -190,6 +254,8 @@ class StagedLock:
             await self._driver.proxy(lease.engine, lease.set_end(clock.now()))
             return False
         if await self._driver.proxy(lease.engine, lease.check()) or await self._find_successor(token):
+            return True
+        if await self._driver.proxy(lease.engine, lease.has_remaining_hold()):
             return True
         if has_key:
             await self._release_key(token)
@@ -216,35 +282,86 @@ class StagedLock:
         if grant is None:
             was_held = await self.release_by_name(library.encode(self._lock, token))
         elif grant.lease is None:
-            was_held = await self._release_key(token)
+            was_held = await self._release_own_key(grant)
         else:
-            was_held = await self._release_own(token, grant.lease)
+            with releases.track(self._name):
+                was_held = await self._release_own(grant, grant.lease, self._settings.uses_redis)
 
         if grant is not None:
             grant.is_settled = True  # Clearing `local` could drop the grant of another thread.
         if not was_held:
             raise library.not_owned(self._lock, "release")
 
-    async def _release_own(self, token: object, lease: TimedLease) -> bool:
+    async def _release_own(self, grant: Grant, lease: TimedLease, has_key: bool) -> bool:
         # An earlier call that failed may have released either lock.
         is_retry = lease.is_released
         try:
-            had_lease = await self._driver.proxy(lease.engine, lease.release())
-            if not had_lease and (successor := await self._find_successor(token)):
+            finish_lease = self._driver.start(lease.engine, lease.release)
+            try:
+                had_key = not has_key or await self._release_own_key(grant)
+            except _REDIS_ERRORS:
+                await finish_lease()
+                raise
+
+            had_lease = await finish_lease()
+            if not had_lease and self.last_grant is grant and (successor := await self._find_successor(grant.token)):
                 had_lease = await self._delete_lease(successor)
         except BaseException:
             lease.abandon()
             raise
-        finally:
-            had_key = not self._settings.uses_redis or await self._release_key(token)
         return (had_lease and had_key) or is_retry
 
-    async def _release_key(self, token: object) -> bool:
+    async def _release_own_key(self, grant: Grant) -> bool:
+        try:
+            # A shielded call would start after the program's next command, or not before its loop ends.
+            return await self._release_key(grant.token, must_finish=False)
+        except asyncio.CancelledError:
+            if grant.has_unique_token:  # A reused token may already be the next holder's.
+                with contextlib.suppress(asyncio.TimeoutError, *_REDIS_ERRORS):
+                    await asyncio.wait_for(self._release_key(grant.token), _MAX_CANCELLATION_DELAY)
+            raise
+
+    async def release_with_override(self, token: object, release: Callable[[], object]) -> None:
+        """Calls `release`, which runs a subclass's `do_release`, and then ends any lease that it leaves."""
+        grant = self._find_grant(token)
+        uses_redlockd = self._settings.uses_redlockd
+        lease_id = None
+
+        async def end_lease() -> bool:
+            if grant is None:
+                return lease_id is not None and bool(await self._call(self._delete_lease(lease_id), uses_redlockd))
+            if grant.lease is None or grant.lease.is_released:
+                return False
+            was_held = await self._release_own(grant, grant.lease, has_key=False)
+            grant.is_settled = True
+            return was_held
+
+        with releases.track(self._name):
+            try:
+                try:
+                    if grant is None and token is not None and not self._stays_in_redis:
+                        lease_id = await self._call(self._find_lease_id(token), uses_redlockd)
+                finally:
+                    await self._driver.redis(release())
+            except LockError:
+                # In the stage `redlockd`, the subclass never finds its key.
+                if not await end_lease() or self._settings.uses_redis:
+                    raise
+            except BaseException as error:
+                # If redis-py keeps the token after a network error, the holder still owns the lock.
+                can_retry = isinstance(error, library.NETWORK_ERRORS) and self._token == token
+                if grant is not None and grant.lease is not None and not (can_retry or grant.lease.is_released):
+                    grant.lease.abandon()
+                raise
+            else:
+                await end_lease()
+
+    async def _release_key(self, token: object, must_finish: bool = True) -> bool:
         """Deletes the key if `token` holds it, or with `None` in any case. Returns whether it did."""
         if token is None:
-            return bool(await self._driver.redis(self._lock.redis.delete(self._lock.name), must_finish=True))
+            return bool(await self._driver.redis(self._lock.redis.delete(self._lock.name), must_finish))
         try:
-            await self._driver.redis(self._original.do_release(self._lock, token), must_finish=True)
+            await self._driver.redis(self._original.do_release(self._lock, token), must_finish)
         except LockNotOwnedError:
             return False
         return True
@@ -254,7 +371,14 @@ class StagedLock:
 
         The holder may be in the stage `both`, so every stage tries both locks.
         """
+        if self._stays_in_redis:
+            return await self._release_key(token)
+        with releases.track(self._name):
+            return await self._release_both_by_name(token)
+
+    async def _release_both_by_name(self, token: bytes | None) -> bool:
         settings = self._settings
+        reason = "released by name" if token is None else RELEASED_WITH_TOKEN
         lease_id = None
         had_lease = None
         try:
@@ -265,12 +389,12 @@ class StagedLock:
                 had_key = await self._call(self._release_key(token), settings.uses_redis)
             finally:
                 if lease_id is not None:
-                    had_lease = await self._call(self._delete_lease(lease_id), settings.uses_redlockd)
+                    had_lease = await self._call(self._delete_lease(lease_id, reason), settings.uses_redlockd)
         return bool(had_key or had_lease)
 
-    async def _delete_lease(self, lease_id: str) -> bool:
+    async def _delete_lease(self, lease_id: str, reason: str = RELEASED_WITH_TOKEN) -> bool:
         engine = self._settings.client._ensure_engine()
-        return await self._driver.proxy(engine, engine.manager.delete_lease(self._name, lease_id, "released by name"))
+        return await self._driver.proxy(engine, engine.manager.delete_lease(self._name, lease_id, reason))
 
     async def _call(self, call: Awaitable[T], is_required: bool) -> T | None:
         """Awaits a call. Only logs the failure of a server on which this stage does not depend."""
@@ -287,51 +411,54 @@ class StagedLock:
     async def extend(self, seconds: float, replace_ttl: bool) -> bool:
         """Adds to the remaining time or replaces it. Returns true, or raises a `LockError`."""
         lock = self._lock
-        if not self._settings.uses_redlockd:
-            return bool(await self._driver.redis(self._original.do_extend(lock, seconds, replace_ttl)))
-
         is_redbeat = library.has_redbeat_script(lock)
         if not is_redbeat:
-            library.require_script(lock.lua_extend, self._original.LUA_EXTEND_SCRIPT, "lua_extend")
-        lease = self.lease
-        if lease is not None and lease.end == math.inf:
+            self._check_script("lua_extend", self._original.LUA_EXTEND_SCRIPT)
+        if self.lease is not None and self.lease.end == math.inf:
             raise library.not_owned(lock, "extend")
-        if lease is None or not await self._extend_key(self._original.do_extend, seconds, replace_ttl):
-            raise await self._explain_failure("extend")
 
         ignores_empty = library.IGNORES_EMPTY_EXTENSION and not is_redbeat
-        change = _move_end(lease, _truncate(seconds), replace_ttl or is_redbeat, ignores_empty)
-        if not await self._driver.proxy(lease.engine, change):
-            raise await self._explain_failure("extend")
-        return True
+        return await self._extend_locks(
+            "extend",
+            lambda: self._original.do_extend(lock, seconds, replace_ttl),
+            lambda lease: _move_end(lease, _truncate(seconds), replace_ttl or is_redbeat, ignores_empty),
+        )
 
     async def reacquire(self) -> bool:
         """Resets the remaining time to the timeout. Returns true, or raises a `LockError`."""
-        lock = self._lock
+        self._check_script("lua_reacquire", self._original.LUA_REACQUIRE_SCRIPT)
+        return await self._extend_locks(
+            "reacquire",
+            lambda: self._original.do_reacquire(self._lock),
+            lambda lease: _move_end(lease, _truncate(self._lock.timeout), True, library.IGNORES_EMPTY_EXTENSION),
+        )
+
+    async def _extend_locks(
+        self,
+        action: str,
+        extend_key: Callable[[], object],
+        extend_lease: Callable[[TimedLease], Coroutine[Any, Any, bool]],
+    ) -> bool:
         if not self._settings.uses_redlockd:
-            return bool(await self._driver.redis(self._original.do_reacquire(lock)))
+            if self._token is not None and self._find_grant(self._token) is None:
+                self._refuse_or_warn(unsupported.copied_token(self._lock, action))
+            return bool(await self._driver.redis(extend_key()))
 
-        library.require_script(lock.lua_reacquire, self._original.LUA_REACQUIRE_SCRIPT, "lua_reacquire")
         lease = self.lease
-        if lease is None or not await self._extend_key(self._original.do_reacquire):
-            raise await self._explain_failure("reacquire")
+        if lease is not None:
+            had_time_left = lease.has_time_left
+            with contextlib.suppress(LockNotOwnedError):
+                has_key = not self._settings.uses_redis or await self._driver.redis(extend_key())
+                if has_key and await self._driver.proxy(lease.engine, extend_lease(lease)):
+                    return True
+            if had_time_left and lease.is_released:  # Redis would have run this call before that release.
+                return True
+            if await self._driver.proxy(lease.engine, lease.has_remaining_hold()):
+                raise library.not_owned(self._lock, action)
 
-        change = _move_end(lease, _truncate(lock.timeout), True, library.IGNORES_EMPTY_EXTENSION)
-        if not await self._driver.proxy(lease.engine, change):
-            raise await self._explain_failure("reacquire")
-        return True
-
-    async def _extend_key(self, method: Callable[..., object], *arguments: object) -> bool:
-        """Calls a method of redis-py if the stage has a key. Returns false if that key has ended."""
-        try:
-            return not self._settings.uses_redis or bool(await self._driver.redis(method(self._lock, *arguments)))
-        except LockNotOwnedError:
-            return False
-
-    async def _explain_failure(self, action: str) -> Exception:
         if await self.owned():
-            return library.not_acquired_here(self._lock, action)
-        return library.not_owned(self._lock, action)
+            raise unsupported.copied_token(self._lock, action).error
+        raise library.not_owned(self._lock, action)
 
 
 async def _move_end(lease: TimedLease, seconds: float, is_from_now: bool, ignores_empty: bool) -> bool:

@@ -2,29 +2,33 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 
 from .. import clock
-from ..acquisition import Acquisition
 from ..background import Task
 from ..base import BaseClient
 from ..callbacks import report_renewal_error
 from ..coroutines import Wait
 from ..engine import Engine
-from ..errors import Contended, Error, Invalid
+from ..errors import Contended, Error, NotAllowed
 from ..interrupts import reraise_interrupt
-from ..manager import LeaseManager, call_timeout
-from ..messages import CHECK, FIELD_ERRORS, format_duration, parse_expiry
-from ..options import LockRequest
+from ..manager import call_timeout
+from ..messages import CHECK, FIELD_ERRORS, parse_expiry
 from ..proxy import CALL_TIMEOUT, Proxy
 from ..state import LeaseState
+from .timed_acquisition import TimedAcquisition
+
+#: The reason for which a proxy records a Revoke request as the holder's own release.
+RELEASED_WITH_TOKEN = "released with the lock's token"
 
 # Shortest TTL in seconds. A shorter lease could expire before its grant arrives.
 _MIN_TTL = 0.1
 
-# First TTL in seconds of a lock without a timeout. This is the default of `limits.max_ttl`.
-_UNLIMITED_TTL = 300.0
+# A grant is stale once it has lost this share of its timeout, plus this many seconds.
+_STALE_SHARE = 0.1
+_STALE_MARGIN = 0.1
 
 # Longest TTL in seconds of a renewal. A proxy shortens it to its own maximum.
 _MAX_RENEWAL_TTL = 86_400.0
@@ -35,27 +39,7 @@ _MAX_DRIFT_SHARE = 0.1
 # Seconds between two rounds of background renewals that fail.
 _RETRY_INTERVAL = 0.25
 
-
-class _TimedAcquisition(Acquisition):
-    """An acquire that accepts any timeout, and reports an outage even during an unlimited wait."""
-
-    def __init__(self, manager: LeaseManager, request: LockRequest, timeout: float) -> None:
-        super().__init__(manager, request)
-        self._timeout = timeout
-
-    @property
-    def has_requested_ttl(self) -> bool:
-        return "ttl" in self._message
-
-    def _retry_start(self, wait_deadline: float, failing_since: float) -> float:
-        return min(wait_deadline, failing_since)
-
-    def _adapt_ttl(self, error: Invalid) -> None:
-        if error._field != "ttl" or not self.has_requested_ttl:
-            raise error
-        del self._message["ttl"]  # Only the proxy's default is sure to be within its limit.
-        if self._timeout < math.inf:
-            self._message.update(mode="LOCK_MODE_HOLD", holdFor=format_duration(self._timeout))
+_log = logging.getLogger("redlockd")
 
 
 class TimedLease:
@@ -72,6 +56,10 @@ class TimedLease:
         self._name = name
         self._lock_id = ""
         self._proxy_index = 0
+        self._owner = ""
+        self._timeout = 0.0
+        self._is_hold = False
+        self._fresh_until = 0.0
         self.fencing_token = 0
         #: The time at which the lock should end. Infinite without a timeout.
         self.end = 0.0
@@ -104,18 +92,34 @@ class TimedLease:
     def _has_ended(self) -> bool:
         return self.is_released or (self._is_shortened and clock.now() >= self.end)
 
+    @property
+    def is_fresh(self) -> bool:
+        """Whether the grant still has nearly all of its timeout."""
+        return clock.now() < self._fresh_until
+
+    @property
+    def has_time_left(self) -> bool:
+        """Whether the lease has neither been released nor reached its stored expiry."""
+        return not self._has_ended and clock.now() < self._stored_until
+
     async def acquire(self, owner: str, timeout: float, wait: float) -> bool:
         """Acquires the lock for `timeout` seconds. Returns false if it stays held for `wait` seconds."""
         timeout = max(timeout, _MIN_TTL)
-        ttl = timeout if timeout < math.inf else _UNLIMITED_TTL
-        request = LockRequest(self._name, ttl, wait, owner, notice=0.0)
-        acquisition = _TimedAcquisition(self._engine.manager, request, timeout)
+        self._timeout = timeout
+        self._owner = owner
+        acquisition = TimedAcquisition(self._engine.manager, self._name, owner, timeout, wait)
 
         def on_grant(state: LeaseState) -> None:
-            now = clock.now()
-            self.end = now + timeout
+            granted_at = acquisition.granted_at(state)
+            self.end = granted_at + timeout
+            self._is_hold = acquisition.is_hold
             self._stored_until = self.end if timeout < math.inf else state.end
-            self._known_ttl = ttl if acquisition.has_requested_ttl else state.end - now
+            self._known_ttl = state.ttl if acquisition.has_requested_ttl else state.end - granted_at
+
+            # A lock without a timeout that got the proxy's default TTL is stale from the start.
+            expiry = self.end if self._is_hold else state.end
+            self._fresh_until = expiry - max(state.ttl * (1 - _STALE_SHARE) - _STALE_MARGIN, 0.0)
+
             self.fencing_token = state.token
             self._proxy_index = state.proxy
             self._lock_id = state.lock_id
@@ -130,6 +134,10 @@ class TimedLease:
         except Contended:
             return False
         return True
+
+    async def refresh(self) -> bool:
+        """Restarts the timeout of a stale grant. Returns false if the lease is no longer held."""
+        return await self.set_end(clock.now() + self._timeout)
 
     async def check(self) -> bool:
         """Returns whether the lease is held. Also learns of an extension by a forked process."""
@@ -182,7 +190,33 @@ class TimedLease:
     async def _send_release(self) -> bool:
         manager = self.engine.manager
         deadline = clock.now() + manager.retry_timeout
-        return await manager.release(self._lock_id, self._proxy, math.inf, 0.0, deadline)
+        return await manager.release(self._lock_id, self._proxy, math.inf, 0.0, deadline, self._delete_remaining_hold)
+
+    async def has_remaining_hold(self) -> bool:
+        """Returns whether a quarantine has ended the lease, while its long hold still excludes others."""
+        return self.has_time_left and await self._find_remaining_hold() is not None
+
+    async def _find_remaining_hold(self) -> str | None:
+        if not self._is_hold:
+            return None
+        try:
+            held = await self.engine.manager.holder(self._name)
+        except NotAllowed:
+            return None
+        # A later lease can have the same label, because an application may reuse its token.
+        if held is None or held.get("owner") != self._owner or not held.get("released"):
+            return None
+        return str(held.get("lease"))
+
+    async def _delete_remaining_hold(self) -> bool:
+        lease_id = await self._find_remaining_hold()
+        if lease_id is None:
+            return False
+        try:
+            return await self.engine.manager.delete_lease(self._name, lease_id, RELEASED_WITH_TOKEN)
+        except NotAllowed as error:
+            _log.warning("%s: the lock stays unavailable until its timeout: %s", self._name, error)
+            return False
 
     def abandon(self) -> None:
         """Releases the lease in the background, at any stage of its acquire or release."""
@@ -192,7 +226,9 @@ class TimedLease:
             self._release_in_background()
 
     def _release_in_background(self) -> None:
-        self.engine.manager.release_in_background(object(), self._lock_id, self._proxy, self._stored_until, 0.0)
+        self.engine.manager.release_in_background(
+            object(), self._lock_id, self._proxy, self._stored_until, 0.0, self._delete_remaining_hold
+        )
 
     async def _renew(self, end: float) -> bool:
         """Moves the stored expiry as close to `end` as the proxy allows. Returns false after a loss."""

@@ -8,7 +8,7 @@ import unittest
 
 import django.conf
 from django.core.cache import caches
-from kombu.transport.redis import Mutex, PrefixedStrictRedis
+from kombu.transport.redis import PrefixedStrictRedis
 from mock_proxy import until
 from redbeat.schedulers import LUA_EXTEND_TO_SCRIPT
 from redis_servers import Deployment
@@ -81,6 +81,6 @@ class Applications(unittest.TestCase):
     def test_the_name_includes_the_key_prefix_of_the_broker(self):
         redis_py.install(stage="both", namespace="shop", client=self.deployment.client)
         with PrefixedStrictRedis("127.0.0.1", self.deployment.port, global_keyprefix="site:") as broker:
-            with Mutex(broker, "unacked_mutex", 300):
-                self.assertTrue(self.redis.exists("site:unacked_mutex"))
-                self.assertIsNotNone(self.deployment.client.leader("shop/0/site:unacked_mutex"))
+            with broker.lock("report", timeout=300):
+                self.assertTrue(self.redis.exists("site:report"))
+                self.assertIsNotNone(self.deployment.client.leader("shop/0/site:report"))
