@@ -21,7 +21,7 @@ mod watchdog;
 pub(crate) use process_tree::ProcessTree;
 pub use processes::is_running;
 pub(crate) use processes::{ProcessInfo, is_ancestor, parent_of};
-pub(crate) use signal_actions::{is_ignored, remove_handler, send_unhandled};
+pub(crate) use signal_actions::{is_ignored, is_resumed_during, remove_handler, send_unhandled};
 use watchdog::KillScope;
 pub use watchdog::Watchdog;
 

@@ -1,5 +1,7 @@
 //! Reads and changes what a signal does to this process.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use nix::libc;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, kill, sigaction};
 use nix::unistd::Pid;
@@ -28,6 +30,24 @@ pub(crate) fn remove_handler(signal: Signal) -> Option<SigAction> {
     unsafe {
         sigaction(signal, &default).ok()
     }
+}
+
+/// Runs `work`, and returns whether this process has received SIGCONT meanwhile.
+pub(crate) fn is_resumed_during(work: impl FnOnce()) -> bool {
+    static IS_RESUMED: AtomicBool = AtomicBool::new(false);
+    extern "C" fn record(_: libc::c_int) {
+        IS_RESUMED.store(true, Ordering::SeqCst);
+    }
+
+    IS_RESUMED.store(false, Ordering::SeqCst);
+    let action = SigAction::new(SigHandler::Handler(record), SaFlags::SA_RESTART, SigSet::empty());
+    // SAFETY: the handler only writes to an atomic.
+    #[allow(unsafe_code)]
+    let _ = unsafe { sigaction(Signal::SIGCONT, &action) };
+
+    work();
+    remove_handler(Signal::SIGCONT);
+    IS_RESUMED.load(Ordering::SeqCst)
 }
 
 /// Sends `signal` to `target`, which includes this process, and bypasses this process's handler.

@@ -186,8 +186,10 @@ impl SupervisedCommand {
                 // A service manager signals the command too, so its exit may be pending as well.
                 signal = signals.next() => match signal {
                     Signal::SIGTSTP => {
-                        self.forward_signal(signal);
-                        self.suspend(lease, suspend_ourselves);
+                        if self.stop_command(lease) {
+                            self.suspend(suspend_ourselves);
+                        }
+                        self.resume(lease);
                     }
                     signal => {
                         self.forward_received_signal(signal);
@@ -339,7 +341,9 @@ impl SupervisedCommand {
                         && self.terminal.is_handed_over()
                         && lease.is_valid() =>
                 {
-                    self.suspend(lease, || platform::send_unhandled(OWN_GROUP, Signal::SIGTSTP));
+                    self.finish_stopping(lease);
+                    self.suspend(|| platform::send_unhandled(OWN_GROUP, Signal::SIGTSTP));
+                    self.resume(lease);
                 }
                 Ok(WaitStatus::StillAlive) => break true,
                 // An orphan that was reparented to this process, or an interrupted call.
@@ -388,9 +392,18 @@ impl SupervisedCommand {
         self.resume(lease);
     }
 
-    /// Suspends the command, which has received a stop signal, until `stop_run` returns.
-    fn suspend(&mut self, lease: &Lease, stop_run: impl FnOnce()) {
-        self.finish_stopping(lease);
+    /// Stops the command, and returns whether this process should still stop too.
+    ///
+    /// A calling script stops at once, so `fg` can arrive before a slow command has stopped.
+    fn stop_command(&self, lease: &Lease) -> bool {
+        !platform::is_resumed_during(|| {
+            self.forward_signal(Signal::SIGTSTP);
+            self.finish_stopping(lease);
+        })
+    }
+
+    /// Takes the terminal from the stopped command until `stop_run` returns.
+    fn suspend(&mut self, stop_run: impl FnOnce()) {
         self.terminal.take_back();
 
         stop_run();
@@ -398,18 +411,16 @@ impl SupervisedCommand {
         if Terminal::hands_over_early() {
             self.terminal.hand_over(self.tree.leader);
         }
-        self.resume(lease);
     }
 
     /// Suspends the command and this process, because another process of this group, such as a
     /// pager, needs the terminal. The command must not continue while nothing renews its lease.
     fn suspend_with_own_group(&mut self, lease: &Lease, why: Signal) {
-        self.forward_signal(Signal::SIGTSTP);
-        self.finish_stopping(lease);
+        let should_stop = self.stop_command(lease);
         self.terminal.leave_to_shell();
 
         // The shell may have resumed the group meanwhile.
-        if !self.terminal.is_foreground() {
+        if should_stop && !self.terminal.is_foreground() {
             platform::send_unhandled(getpid(), why);
         }
         self.resume(lease);
