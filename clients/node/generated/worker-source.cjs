@@ -192,24 +192,25 @@ try{const{lockId,token,slot,expiry,holdEnd}=parseGrant(this.#context.clock,sent,
 this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(proxy,
 now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,isAbandon);
 const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};
-try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane)}catch(error){
-this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===void 0)return proxy.
-hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{ttl,atMostEvery}=this.#spec;const message=firstRequest(this.#spec,
-this.#requestId);message.attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;if(isHold)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(
-atMostEvery),ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);
-if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);
-if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];
-return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.
-push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&
-error instanceof import_error_classes.Invalid){this.#expectsTtlError=false;this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){
-throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=
-[];throw error}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(
-error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
-const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={
-semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),
-options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.
-name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.
-message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+const canBatch=this.#spec.wait===0||this.#spec.isFixed&&wait>0&&this.#attempt===1;try{if(isAbandon||!canBatch)return await proxy.call("Acquire",message,options);
+const reply=await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane);if(wait===0||!reply.response.mustQueue)return reply}catch(error){this.#adaptOrThrow(
+error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===void 0)return proxy.hasIdleConnection;
+return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{ttl,atMostEvery}=this.#spec;const message=firstRequest(this.#spec,this.#requestId);message.
+attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;if(isHold)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),
+ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==
+void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>
+0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){
+const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.
+holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&error instanceof
+import_error_classes.Invalid){this.#expectsTtlError=false;this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(
+\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#watchLateResponse(proxy,late){
+const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.
+set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,
+proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,
+until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),options)}#releaseUnwanted(proxy,{
+granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.
+lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes(
+"LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
@@ -229,21 +230,21 @@ clock2)}canBatchAll(proxy){return this.#isEnabled&&!this.#rejections.has(proxy)&
 cancellation?.throwIfCancelled();const json=\`{"\${method==="Acquire"?"acquire":"release"}":\${JSON.stringify(message)}}\`;const call={lane,method,message,options,json,
 isPending:true,isSent:false,hasLentPermit:false,resolve,reject};if(cancellation)cancellation.onCancel=error=>this.#interrupt(call,error);this.#enqueue(proxy,call)})}#enqueue(proxy,call){
 const{lane}=call;const bytes=Buffer.byteLength(call.json);if(!lane.open.get(proxy)?.tryAdd(call,bytes)){const batch=new Batch(call,bytes);lane.open.set(proxy,batch);
-this.#cleanup.add(new Promise(resolve=>setImmediate(()=>resolve(this.#flush(proxy,batch)))))}else if(lane.lentPermits<MAX_LENT_PERMITS){call.hasLentPermit=true;
-lane.lentPermits++;lane.permits.addPermit()}}#flush(proxy,batch){const{open}=batch.items[0].lane;if(open.get(proxy)===batch)open.delete(proxy);const calls=batch.
-items.filter(isPending);if(calls.length>1)return this.#sendBatch(proxy,calls);if(calls.length===1)this.#sendSingle(proxy,calls[0])}async#sendSingle(proxy,call){
+this.#cleanup.add(new Promise(resolve=>setImmediate(()=>resolve(this.#flush(proxy,batch)))))}else if(!call.options.isWaiting&&lane.lentPermits<MAX_LENT_PERMITS){
+call.hasLentPermit=true;lane.lentPermits++;lane.permits.addPermit()}}#flush(proxy,batch){const{open}=batch.items[0].lane;if(open.get(proxy)===batch)open.delete(
+proxy);const calls=batch.items.filter(isPending);if(calls.length>1)return this.#sendBatch(proxy,calls);if(calls.length===1)this.#sendSingle(proxy,calls[0])}async#sendSingle(proxy,call){
 if(!call.isPending)return;try{this.#settle(call,await proxy.call(call.method,call.message,call.options))}catch(error){this.#settle(call,error)}}async#sendBatch(proxy,calls){
 const encode=()=>{calls=calls.filter(isPending);for(const call of calls)call.isSent=true;return\`{"calls":[\${calls.map(({json})=>json).join(",")}]}\`};const decode=(response,token)=>decodeBatchResponse(
 response,calls.map(({message})=>message),token);const deliver=({sent,response})=>calls.forEach((call,index)=>{const result=response.results[index];this.#settle(
-call,result instanceof Error?result:{sent,response:result[call.method==="Acquire"?"acquire":"release"]??{}})});const fail=error=>calls.forEach(call=>this.#settle(
-call,error));let late;try{deliver(await proxy.callBatch(encode,decode,reply=>(late=reply).catch(()=>{})))}catch(caught){const error=caught;for(const prefix of failureDetails(
-error).mixedPrefixes?.split("\\n")??[])this.lanes.add(prefix);if(error instanceof import_error_classes.Invalid||this.#rejections.record(proxy,error)){await Promise.
-all(calls.map(call=>call.isPending?this.#resend(proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)this.#interrupt(call,error);late.then(
-deliver,fail)}else{fail(error)}}}#resend(proxy,call){call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(proxy,call)};return call.hasLentPermit?
-call.lane.permits.run(send):send()}#interrupt(call,error){if(!call.isPending)return;this.#settle(call,error);if(call.isSent)call.options.onUnanswered?.(new Promise(
-(resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){if(call.isPending&&call.options.cancellation)call.options.cancellation.onCancel=void 0;
-if(call.isPending&&call.hasLentPermit){call.lane.lentPermits--;call.lane.permits.removePermit()}call.isPending=false;if(outcome instanceof Error)call.reject(outcome);else
-call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
+call,result instanceof Error?result:{sent,response:result[call.method==="Acquire"?"acquire":"release"]??{mustQueue:result.mustQueue}})});const fail=error=>calls.
+forEach(call=>this.#settle(call,error));let late;try{deliver(await proxy.callBatch(encode,decode,reply=>(late=reply).catch(()=>{})))}catch(caught){const error=caught;
+for(const prefix of failureDetails(error).mixedPrefixes?.split("\\n")??[])this.lanes.add(prefix);if(error instanceof import_error_classes.Invalid||this.#rejections.
+record(proxy,error)){await Promise.all(calls.map(call=>call.isPending?this.#resend(proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)
+this.#interrupt(call,error);late.then(deliver,fail)}else{fail(error)}}}#resend(proxy,call){call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(
+proxy,call)};return call.hasLentPermit?call.lane.permits.run(send):send()}#interrupt(call,error){if(!call.isPending)return;this.#settle(call,error);if(call.isSent)
+call.options.onUnanswered?.(new Promise((resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){if(call.isPending&&call.options.cancellation)
+call.options.cancellation.onCancel=void 0;if(call.isPending&&call.hasLentPermit){call.lane.lentPermits--;call.lane.permits.removePermit()}call.isPending=false;if(outcome instanceof
+Error)call.reject(outcome);else call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
 (this.#controller??=new AbortController).abort();this.onCancel?.(this.signal.reason)}throwIfCancelled(){if(this.isCancelled)throw this.signal.reason}};var import_promises5=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).

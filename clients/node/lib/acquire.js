@@ -155,9 +155,12 @@ export class AcquireRequest {
         cancellation: isAbandon ? undefined : this.#cancellation,
         onUnanswered: (late) => this.#watchLateResponse(proxy, late),
       };
+      // Most locks of the drop-in are free, although their callers would wait.
+      const canBatch = this.#spec.wait === 0 || (this.#spec.isFixed && wait > 0 && this.#attempt === 1);
       try {
-        if (isAbandon || this.#spec.wait > 0) return await proxy.call("Acquire", message, options);
-        return await this.#context.batcher.call(proxy, "Acquire", message, options, this.#lane);
+        if (isAbandon || !canBatch) return await proxy.call("Acquire", message, options);
+        const reply = await this.#context.batcher.call(proxy, "Acquire", message, options, this.#lane);
+        if (wait === 0 || !reply.response.mustQueue) return reply;
       } catch (error) {
         this.#adaptOrThrow(/** @type {Error} */ (error), message);
       }

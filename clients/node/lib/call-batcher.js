@@ -2,7 +2,8 @@
 // never waits for more calls or for an earlier batch.
 //
 // Each call arrives with a permit of its lane's semaphore, which limits connections. A batch needs
-// only one connection, so the calls that join it lend their permits to later calls.
+// only one connection, so the calls that join it lend their permits to later calls. An acquire
+// that may wait has no such permit.
 
 import { Batch, BatchRejections } from "./batch.js";
 import { Invalid } from "./errors.js";
@@ -55,7 +56,7 @@ export class CallBatcher {
   }
 
   /**
-   * Makes a call that does not wait for a lock, with the same outcomes as `RedlockProxy.call`.
+   * Makes a call with the outcomes of `RedlockProxy.call`, or `mustQueue` if it cannot wait in its batch.
    * @type {(proxy: RedlockProxy, method: BatchedCall["method"], message: Message, options?: CallOptions, lane?: Lane) => Promise<Reply>}
    */
   call(proxy, method, message, options = {}, lane = this.lanes.find("")) {
@@ -79,7 +80,7 @@ export class CallBatcher {
       lane.open.set(proxy, batch);
       // An exiting process waits for this task, so that it does not drop the releases.
       this.#cleanup.add(new Promise((resolve) => setImmediate(() => resolve(this.#flush(proxy, batch)))));
-    } else if (lane.lentPermits < MAX_LENT_PERMITS) {
+    } else if (!call.options.isWaiting && lane.lentPermits < MAX_LENT_PERMITS) {
       call.hasLentPermit = true;
       lane.lentPermits++;
       lane.permits.addPermit();
@@ -117,7 +118,7 @@ export class CallBatcher {
     const decode = (response, token) => decodeBatchResponse(response, calls.map(({ message }) => message), token);
     const deliver = (/** @type {Reply} */ { sent, response }) => calls.forEach((call, index) => {
       const result = response.results[index];
-      this.#settle(call, result instanceof Error ? result : { sent, response: result[call.method === "Acquire" ? "acquire" : "release"] ?? {} });
+      this.#settle(call, result instanceof Error ? result : { sent, response: result[call.method === "Acquire" ? "acquire" : "release"] ?? { mustQueue: result.mustQueue } });
     });
     const fail = (/** @type {Error} */ error) => calls.forEach((call) => this.#settle(call, error));
     /** @type {Promise<Reply> | undefined} */

@@ -76,6 +76,14 @@ test("the retry settings become one wait, and the request does not reveal the va
   assert.deepEqual([sim.times("Renew"), sim.times("Release")], [[], []]);
 }));
 
+test("first attempts share a batch, and only one for a held lock continues alone", simulated(async (sim) => {
+  const Acquire = ({ name, attempt }) => (name.endsWith("held") && attempt === 1 ? { contended: {} } : granted());
+  const redlock = dropIn({ client: await sim.start({ Acquire }) });
+  await Promise.all(["free", "held"].map((key) => redlock.acquire([key], 9_000)));
+
+  assert.deepEqual(sim.calls("Acquire").map(({ at, message }) => [at, message.name, message.attempt]), [[0, "shop/0/held", 2]]);
+}));
+
 test("an unreachable proxy gives the library's error and event", simulated(async (sim) => {
   const redlock = dropIn({ client: await sim.start({ Acquire: () => new Error("connection refused") }) });
 
