@@ -655,7 +655,8 @@ pub struct Holder {
     /// and if the proxy has no access file.
     #[prost(string, tag = "16")]
     pub identity: ::prost::alloc::string::String,
-    /// Whether the holder has released the lease, so that only its hold keeps the lock unavailable.
+    /// Whether a release or a quarantine has ended the lease, so that only its hold keeps the lock
+    /// unavailable. After a quarantine, the holder may still be working.
     #[prost(bool, tag = "17")]
     pub released: bool,
 }
@@ -696,8 +697,9 @@ pub struct ListRequest {
     /// The token is valid at any proxy that uses the same nodes. Default: the first page.
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
-    /// Owner label to filter by (exact match). A shared lock matches if any holder does, and its entry
-    /// then describes that holder. Older proxies ignore this filter. Default: any owner.
+    /// Owner label to filter by (exact match, with or without a drop-in's token hash). A shared lock
+    /// matches if any holder does, and its entry then describes that holder. Older proxies ignore this
+    /// filter. Default: any owner.
     #[prost(string, tag = "4")]
     pub owner: ::prost::alloc::string::String,
     /// Host to filter by, ignoring ASCII case: `web-3` matches the owner labels `app@web-3:4711`,
@@ -3156,7 +3158,8 @@ pub struct HistoryEvent {
     ///
     /// * GRANTED, HANDED_OVER and REFUSED: how long the caller waited.
     /// * REVOKED: how long the holder could keep working after the revocation.
-    /// * Otherwise: how long the lock had been held, measured with the proxies' wall clocks.
+    /// * Otherwise: how long the lock had been held, measured with the proxies' wall clocks, or zero
+    ///   if that is unknown.
     #[prost(message, optional, tag = "7")]
     pub lasted: ::core::option::Option<::prost_types::Duration>,
     /// Additional information, depending on `kind`:
