@@ -20,7 +20,7 @@ from redis_servers import Deployment, redis
 
 import redlockd
 from redlockd import clock, redis_py
-from redlockd.redis_py import unsupported
+from redlockd.redis_py import releases, unsupported
 from redlockd.redis_py.settings import lock_name
 from redlockd.redis_py.timed_lease import TimedLease
 from redlockd.testing import FakeService
@@ -205,6 +205,18 @@ atexit.register(lock.release)
         self.assertTrue(lost.acquire(blocking=False))
         lost.force_release()
         self.assertRaises(LockNotOwnedError, lost.release)
+
+    def test_a_release_does_not_wait_for_itself(self) -> None:
+        class Careful(redis_py.Lock):
+            def do_release(self, token: bytes) -> None:
+                if self.locked():
+                    super().do_release(token)
+
+        for stage in ("redis", "both", "redlockd"):
+            lock_class = Careful.configured(stage=stage, namespace="shop", client=self.locks)
+            with patch.object(releases, "wait") as wait, lock_class(self.redis, self.key, timeout=60):
+                pass
+            wait.assert_not_called()
 
     def test_locks_that_only_resemble_those_of_a_broker_move(self):
         lock_class = redis_py.Lock.configured(stage="redlockd", namespace="shop", client=self.locks)

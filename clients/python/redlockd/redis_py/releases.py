@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from contextvars import ContextVar
 
 from .. import clock
 from ..coroutines import poll_until
@@ -18,16 +19,27 @@ _MAX_DELAY = 2.0
 #: The time until which the latest release of each name delays other calls.
 running: dict[str, float] = {}
 
+# The name that the current thread or task is releasing. A subclass's `do_release` may inspect that lock.
+_own_name: ContextVar[str] = ContextVar("redlockd.redis_py.releases", default="")
+
 
 @contextlib.contextmanager
 def track(name: str) -> Iterator[None]:
     """Records a release for the duration of a block."""
     deadline = running[name] = clock.now() + _MAX_DELAY
+    previous = _own_name.get()
     try:
+        _own_name.set(name)
         yield
     finally:
+        _own_name.set(previous)  # `reset` fails if the garbage collector closes the caller.
         if running.get(name) == deadline:
             running.pop(name, None)
+
+
+def is_running_elsewhere(name: str) -> bool:
+    """Returns whether another thread or task is releasing a lock."""
+    return name in running and name != _own_name.get()
 
 
 async def wait(name: str) -> None:

@@ -111,7 +111,7 @@ class StagedLock:
             self._refuse_or_warn(unsupported.custom_script(attribute))
 
     async def _wait_for_release(self) -> None:
-        if releases.running and self._name in releases.running:
+        if releases.running and releases.is_running_elsewhere(self._name):
             await self._driver.proxy(self._settings.client._ensure_engine(), releases.wait(self._name))
 
     # Acquiring
