@@ -167,6 +167,9 @@ atexit.register(lock.release)
             with self.lock("redis", timeout=400 * 86_400) as lock:
                 lock.extend(1)
                 lock.reacquire()
+            ended = self.hold("redis", timeout=60)
+            ended.do_release(ended.local.token)
+            self.assertRaises(LockNotOwnedError, ended.reacquire)
             self.assertEqual(logs.output, [])
 
             for _ in range(2):

@@ -440,9 +440,11 @@ class StagedLock:
         extend_lease: Callable[[TimedLease], Coroutine[Any, Any, bool]],
     ) -> bool:
         if not self._settings.uses_redlockd:
-            if self._token is not None and self._find_grant(self._token) is None:
+            is_copy = self._find_grant(self._token) is None
+            is_extended = bool(await self._driver.redis(extend_key()))
+            if is_copy and is_extended:
                 self._refuse_or_warn(unsupported.copied_token(self._lock, action))
-            return bool(await self._driver.redis(extend_key()))
+            return is_extended
 
         lease = self.lease
         if lease is not None:
