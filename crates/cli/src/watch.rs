@@ -124,7 +124,10 @@ fn sentence(event: &WatchResponse) -> Result<String, CliError> {
         }
         _ if event.ttl.is_some() => {
             let owner = owner_label(&event.owner);
-            format!("{word}: {name} to {owner} for {}", format_proto_duration(event.ttl))
+            // A drop-in's long hold extends the lock after this event.
+            let is_drop_in = redlock_types::owner::is_drop_in(&event.owner);
+            let bound = if is_drop_in { "at least " } else { "" };
+            format!("{word}: {name} to {owner} for {bound}{}", format_proto_duration(event.ttl))
         }
         _ => format!("{word}: {name}"),
     })
