@@ -537,40 +537,42 @@ Date.now()){const lock2=await super.extend(existing,duration,settings);return ac
 const start=Date.now();try{const lease=requireLease(this.#identify(existing));const lock2=await this.#extendBoth(existing,lease,duration,settings);existing.expiration=
 0;return this.#bind(lock2,lease,duration,settings)}catch(error){existing.expiration=Math.min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises5.setTimeout)(
 Math.max(Math.min(EXTEND_FAILURE_DELAY,existing.expiration-Date.now()),0));throw this.#libraryError(error)}}async#extendBoth({resources,value},lease,duration,settings){
-const copy=new library.Lock(this,resources,value,this.#attempts(),Infinity);const[lock2]=await Promise.all([this.#stage==="both"?super.extend(copy,duration,settings):
-copy,lease.handle.extend(duration)]);return lock2}async release(lock2,settings){if(!acquiredHere.has(lock2)&&lock2.resources.length>0)return this.#releaseByValue(
-lock2,settings);if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);if(this.#stage==="both")acquiredHere.delete(lock2);lock2.expiration=0;
-const released=releaseLease(this.#client,this.#identify(lock2)).catch(error=>error);const result=this.#stage==="both"?await super.release(lock2,settings).finally(
-()=>released):{attempts:this.#attempts()};const failure=await released;if(failure)throw this.#libraryError(failure);return result}async#releaseByValue(lock2,settings){
-const identity2=this.#identify(lock2);lock2.expiration=0;if(this.#stage==="redis"){const revoked=Promise.all(identity2.names.map(name=>tryRevoke(this.#client,name,
-lock2.value)));return super.release(lock2,settings).finally(()=>revoked)}const released=releaseLease(this.#client,identity2).catch(error=>error);const release2=super.
-release(lock2,NO_RETRIES);let hadKey=await(this.#stage==="both"?release2.then(Boolean,()=>false):succeeds(release2));const failure=await released;if(this.#stage===
-"both"&&failure)hadKey||=await super.release(lock2,settings).then(Boolean,()=>false);if(failure&&!(hadKey&&failure instanceof import_error_classes.Lost))throw this.#libraryError(
-failure);return{attempts:this.#attempts()}}async using(resources,duration,settingsOrRoutine,lastArgument){const routine=lastArgument??settingsOrRoutine;if(this.#stage===
-"redis"||typeof routine!=="function")return super.using(resources,duration,settingsOrRoutine,lastArgument);const controller=new AbortController;const signal=controller.
-signal;const watcher={abort(error){signal.error??=error;controller.abort()}};return super.using(resources,duration,{...lastArgument&&settingsOrRoutine,[WATCHER2]:watcher},
-inner=>{inner.addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){
-const name=this.#nameOf(resource);return trackRelease([name],this.#forceRelease(resource,name))}async#forceRelease(resource,name){const lease=this.#stage==="red\
-is"?tryRevoke(this.#client,name):this.#client.forceRelease(name);await Promise.allSettled([lease]);const keys=[...this.clients].map(async redis=>redis.del(resource));
-return(await Promise.all([lease,...this.#stage==="redlockd"?keys.map(succeeds):keys])).some(Boolean)}async quit(){const earlier=earlierReleases();if(earlier)await earlier;
-return super.quit()}#needsLease(resources){return this.#stage!=="redis"&&resources.length>0}#isLibraryCall(resources,duration){return!this.#needsLease(resources)||
-Math.floor(duration)!==duration}#checkDuration(duration){if(duration>0&&duration<Infinity)return;throw this.#libraryError(new RangeError(`the duration is ${duration}\
-; pass a positive number of milliseconds`))}#identify({resources,value}){return{names:this.#distinct(resources).names,value}}#distinct(resources){if(resources.length===
-1)return{names:[this.#nameOf(resources[0])],unique:[resources[0]]};const byName=new Map([...resources].map(resource=>[this.#nameOf(resource),resource]));return{
-names:[...byName.keys()],unique:[...byName.values()]}}async#acquireBoth(resources,duration,settings){const deadline=Date.now()+waitLimit(settings);const timeLeft=()=>Math.
-max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=Math.floor(timeLeft()/meanDelay(settings))){const first=await super.acquire(resources,duration,
-{...settings,retryCount});const identity2=this.#identify(first);const lease=await this.#acquireLease(identity2,duration,0,settings).catch(async error=>{await super.
-release(first,NO_RETRIES).catch(()=>{});const isTemporary=error.cause instanceof import_error_classes.Contended||error.cause instanceof import_error_classes.Unavailable;
-if(!isTemporary||timeLeft()===0)throw error;return this.#acquireLease(identity2,duration,timeLeft(),settings)});try{first.expiration=(await this.#restart(first,
-duration,settings)).expiration;return{lock:first,lease}}catch(error){await releaseLease(this.#client,identity2).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({
-resources,value},duration,settings){const once={...settings,...NO_RETRIES};try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,
-once)}catch{return super.acquire.call(Object.create(this,{_random:{value:()=>value}}),resources,duration,once)}}async#acquireLease(identity2,duration,wait,{[WATCHER2]:watcher}){
-const onLost=cause=>{const error=this.#libraryError(cause);watcher?.abort(error)};try{const lease=await acquireLease(this.#client,identity2,{duration,wait,onLost});
-if(watcher)watcher.fencingToken=lease.handle.token;return lease}catch(error){throw this.#libraryError(error)}}#validity(duration,settings){return Math.floor(duration*
-(1-(settings?.driftFactor??this.settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){const leaseEnd=Date.now()+Math.min(Math.floor(lease.handle.validFor()),
-this.#validity(duration,settings));lease.lock=markAcquired(lock2);return Object.assign(lock2,{expiration:Math.min(lock2.expiration,leaseEnd),fencingToken:lease.
-handle.token})}#attempts(error){const{clients}=this;return[Promise.resolve({membershipSize:clients.size,quorumSize:Math.floor(clients.size/2)+1,votesFor:new Set(
-error?[]:clients),votesAgainst:new Map(error&&[...clients].map(redis=>[redis,error]))})]}#libraryError(cause){if(cause instanceof import_error_classes.Invalid)warnOnce(
-`redlockd refused a call: ${cause.message}`);if(cause instanceof import_error_classes.Invalid||cause instanceof library.ExecutionError)return cause;const vote=cause instanceof
+const copy=new library.Lock(this,resources,value,this.#attempts(),Infinity);const key=this.#stage==="both"?super.extend(copy,duration,settings):void 0;const renewal=lease.
+handle.extend(duration).catch(error=>{if(error instanceof import_error_classes.Lost)key?.then(extended=>this.#undoExtension(extended,lease)).catch(()=>{});throw error});
+const[lock2]=await Promise.all([key??copy,renewal]);return lock2}async#undoExtension(extended,{lock:lock2}){if(!lock2||lock2.expiration>=extended.expiration)return;
+const timeLeft=Math.max(lock2.expiration-Date.now(),1);await super.extend(extended,Math.ceil(timeLeft/(1-this.settings.driftFactor)),NO_RETRIES)}async release(lock2,settings){
+if(!acquiredHere.has(lock2)&&lock2.resources.length>0)return this.#releaseByValue(lock2,settings);if(!this.#needsLease(lock2.resources))return super.release(lock2,
+settings);if(this.#stage==="both")acquiredHere.delete(lock2);lock2.expiration=0;const released=releaseLease(this.#client,this.#identify(lock2)).catch(error=>error);
+const result=this.#stage==="both"?await super.release(lock2,settings).finally(()=>released):{attempts:this.#attempts()};const failure=await released;if(failure)
+throw this.#libraryError(failure);return result}async#releaseByValue(lock2,settings){const identity2=this.#identify(lock2);lock2.expiration=0;if(this.#stage==="\
+redis"){const revoked=Promise.all(identity2.names.map(name=>tryRevoke(this.#client,name,lock2.value)));return super.release(lock2,settings).finally(()=>revoked)}
+const released=releaseLease(this.#client,identity2).catch(error=>error);const release2=super.release(lock2,NO_RETRIES);let hadKey=await(this.#stage==="both"?release2.
+then(Boolean,()=>false):succeeds(release2));const failure=await released;if(this.#stage==="both"&&failure)hadKey||=await super.release(lock2,settings).then(Boolean,
+()=>false);if(failure&&!(hadKey&&failure instanceof import_error_classes.Lost))throw this.#libraryError(failure);return{attempts:this.#attempts()}}async using(resources,duration,settingsOrRoutine,lastArgument){
+const routine=lastArgument??settingsOrRoutine;if(this.#stage==="redis"||typeof routine!=="function")return super.using(resources,duration,settingsOrRoutine,lastArgument);
+const controller=new AbortController;const signal=controller.signal;const watcher={abort(error){signal.error??=error;controller.abort()}};return super.using(resources,
+duration,{...lastArgument&&settingsOrRoutine,[WATCHER2]:watcher},inner=>{inner.addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(
+signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){const name=this.#nameOf(resource);return trackRelease([name],this.#forceRelease(resource,
+name))}async#forceRelease(resource,name){const lease=this.#stage==="redis"?tryRevoke(this.#client,name):this.#client.forceRelease(name);await Promise.allSettled(
+[lease]);const keys=[...this.clients].map(async redis=>redis.del(resource));return(await Promise.all([lease,...this.#stage==="redlockd"?keys.map(succeeds):keys])).
+some(Boolean)}async quit(){const earlier=earlierReleases();if(earlier)await earlier;return super.quit()}#needsLease(resources){return this.#stage!=="redis"&&resources.
+length>0}#isLibraryCall(resources,duration){return!this.#needsLease(resources)||Math.floor(duration)!==duration}#checkDuration(duration){if(duration>0&&duration<
+Infinity)return;throw this.#libraryError(new RangeError(`the duration is ${duration}; pass a positive number of milliseconds`))}#identify({resources,value}){return{
+names:this.#distinct(resources).names,value}}#distinct(resources){if(resources.length===1)return{names:[this.#nameOf(resources[0])],unique:[resources[0]]};const byName=new Map(
+[...resources].map(resource=>[this.#nameOf(resource),resource]));return{names:[...byName.keys()],unique:[...byName.values()]}}async#acquireBoth(resources,duration,settings){
+const deadline=Date.now()+waitLimit(settings);const timeLeft=()=>Math.max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=Math.floor(timeLeft()/
+meanDelay(settings))){const first=await super.acquire(resources,duration,{...settings,retryCount});const identity2=this.#identify(first);const lease=await this.#acquireLease(
+identity2,duration,0,settings).catch(async error=>{await super.release(first,NO_RETRIES).catch(()=>{});const isTemporary=error.cause instanceof import_error_classes.Contended||
+error.cause instanceof import_error_classes.Unavailable;if(!isTemporary||timeLeft()===0)throw error;return this.#acquireLease(identity2,duration,timeLeft(),settings)});
+try{first.expiration=(await this.#restart(first,duration,settings)).expiration;return{lock:first,lease}}catch(error){await releaseLease(this.#client,identity2).
+catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({resources,value},duration,settings){const once={...settings,...NO_RETRIES};try{return await super.extend(
+new library.Lock(this,resources,value,[],Infinity),duration,once)}catch{return super.acquire.call(Object.create(this,{_random:{value:()=>value}}),resources,duration,
+once)}}async#acquireLease(identity2,duration,wait,{[WATCHER2]:watcher}){const onLost=cause=>{const error=this.#libraryError(cause);watcher?.abort(error)};try{const lease=await acquireLease(
+this.#client,identity2,{duration,wait,onLost});if(watcher)watcher.fencingToken=lease.handle.token;return lease}catch(error){throw this.#libraryError(error)}}#validity(duration,settings){
+return Math.floor(duration*(1-(settings?.driftFactor??this.settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){const leaseEnd=Date.now()+Math.min(Math.
+floor(lease.handle.validFor()),this.#validity(duration,settings));lease.lock=markAcquired(lock2);return Object.assign(lock2,{expiration:Math.min(lock2.expiration,
+leaseEnd),fencingToken:lease.handle.token})}#attempts(error){const{clients}=this;return[Promise.resolve({membershipSize:clients.size,quorumSize:Math.floor(clients.
+size/2)+1,votesFor:new Set(error?[]:clients),votesAgainst:new Map(error&&[...clients].map(redis=>[redis,error]))})]}#libraryError(cause){if(cause instanceof import_error_classes.Invalid)
+warnOnce(`redlockd refused a call: ${cause.message}`);if(cause instanceof import_error_classes.Invalid||cause instanceof library.ExecutionError)return cause;const vote=cause instanceof
 import_error_classes.Contended||cause instanceof import_error_classes.Lost?new library.ResourceLockedError(cause.message):cause;this.emit("error",vote);const message="\
 The operation was unable to achieve a quorum during its retry window.";return Object.assign(new library.ExecutionError(message,this.#attempts(vote)),{cause})}}}0&&(module.exports={dropIn,index,nodeCron,testing});

@@ -36,6 +36,15 @@ test("the drop-in", { concurrency: 5, timeout: 300_000 }, async (t) => {
     await redlock.quit();
   `);
 
+  add("both: the extension of a lost lease does not prolong the key", async (key) => {
+    const lock = await inStage("both").acquire([key], HOUR);
+    await locks.forceRelease(`shop/0/${key}`);
+    await assert.rejects(lock.extend(24 * HOUR), ExecutionError);
+
+    await until("the old timeout", async () => await redis.pttl(key) < 2 * HOUR);
+    assert(await redis.pttl(key) + Date.now() >= lock.expiration);
+  });
+
   for (const stage of ["both", "redlockd"]) {
     const redlock = inStage(stage);
 

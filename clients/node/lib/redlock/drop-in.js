@@ -153,8 +153,24 @@ export function defineRedlock(library) {
      */
     async #extendBoth({ resources, value }, lease, duration, settings) {
       const copy = new library.Lock(this, resources, value, this.#attempts(), Infinity);
-      const [lock] = await Promise.all([this.#stage === "both" ? super.extend(copy, duration, settings) : copy, lease.handle.extend(duration)]);
+      const key = this.#stage === "both" ? super.extend(copy, duration, settings) : undefined;
+      const renewal = lease.handle.extend(duration).catch((error) => {
+        // Only a loss is final. After another error, a later extension may already rely on the key.
+        if (error instanceof Lost) key?.then((extended) => this.#undoExtension(extended, lease)).catch(() => {});
+        throw error;
+      });
+      const [lock] = await Promise.all([key ?? copy, renewal]);
       return lock;
+    }
+
+    /**
+     * Gives the key of a lost lease its earlier end, because a program may not release a lost lock.
+     * @type {(extended: Lock, lease: HeldLease) => Promise<void>}
+     */
+    async #undoExtension(extended, { lock }) {
+      if (!lock || lock.expiration >= extended.expiration) return;
+      const timeLeft = Math.max(lock.expiration - Date.now(), 1);
+      await super.extend(extended, Math.ceil(timeLeft / (1 - this.settings.driftFactor)), NO_RETRIES);
     }
 
     /** @type {(lock: Lock, settings?: CallSettings) => Promise<import("redlock").ExecutionResult>} */
