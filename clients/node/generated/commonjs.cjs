@@ -496,17 +496,17 @@ d`";var CUSTOM_SCRIPTS="redlockd cannot run custom Lua scripts; remove them, or 
 extended only in the process that acquired it; elsewhere, use `detach` and `attach`";function findRefusal(count,duration){if(count>MAX_RESOURCES)return`the lock\
  has ${count} resources; ${SEVERAL_RESOURCES_REMEDY}`;if(duration>MAX_HOLD)return`the duration is ${duration} ms; pass at most the proxy's \`limits.max_hold\`, wh\
 ich cannot exceed 400 days`;if(count>1&&duration>MAX_TTL)return`the lock has ${count} resources for ${duration} ms; ${SEVERAL_RESOURCES_REMEDY}`;return void 0}var warnAboutLaterStages=refusal=>warnOnce(
-`this call will fail from the stage \`both\` on: ${refusal}`);var held=new Map;var FAILOVER_TIMEOUT=100;function findLease({names,value}){const lease=held.get(value);return lease?.names.length===names.length&&names.every(name=>lease.
-names.includes(name))?lease:void 0}var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;async function acquireLease(client2,identity2,{duration,wait,onLost}){
-const{backend,owner}=client2[INTERNALS]();const{names,value}=identity2;let hasEnded=false;const observer={onLost(reason){const lease=held.get(value);if(lease)lease.
-isLost=true;if(!lease?.lock)return;lease.lock.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=true;held.delete(value)}};try{const handle=await backend.
-lockFixed(fixedSpec(names,duration,wait,ownerLabel(owner,ownerSuffix(value))),observer);const lease={handle,names,isLost:hasEnded,lock:void 0};if(!hasEnded)held.
-set(value,lease);return lease}catch(error){if(!(error instanceof import_error_classes.Invalid)||names.length===1)throw error;throw new import_error_classes.Invalid(
-`${error.message}; ${SEVERAL_RESOURCES_REMEDY}`)}}function requireLease(identity2){const lease=findLease(identity2);if(lease)return lease;throw new import_error_classes.Lost(
+`this call will fail from the stage \`both\` on: ${refusal}`);var held=new Map;var FAILOVER_TIMEOUT=100;var keyOf=({names,value})=>`${value}
+${names.length===1?names[0]:[...names].sort().join("\n")}`;var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;async function acquireLease(client2,identity2,{
+duration,wait,onLost}){const{backend,owner}=client2[INTERNALS]();const{names,value}=identity2;const key=keyOf(identity2);let hasEnded=false;const observer={onLost(reason){
+const lease=held.get(key);if(lease)lease.isLost=true;if(!lease?.lock)return;lease.lock.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=true;
+held.delete(key)}};try{const handle=await backend.lockFixed(fixedSpec(names,duration,wait,ownerLabel(owner,ownerSuffix(value))),observer);const lease={handle,isLost:hasEnded,
+lock:void 0};if(!hasEnded)held.set(key,lease);return lease}catch(error){if(!(error instanceof import_error_classes.Invalid)||names.length===1)throw error;throw new import_error_classes.Invalid(
+`${error.message}; ${SEVERAL_RESOURCES_REMEDY}`)}}function requireLease(identity2){const lease=held.get(keyOf(identity2));if(lease)return lease;throw new import_error_classes.Lost(
 `this process holds no lease of ${sanitize(identity2.names[0])}; to extend a lock in another process, use \`detach\` and \`attach\``)}async function tryRevoke(client2,name,value){
 try{const holder=value===void 0?{reason:"released by name"}:{reason:RELEASED_BY_VALUE,ownerSuffix:ownerSuffix(value)};return await client2[INTERNALS]().backend.
 revoke({name,retryFor:FAILOVER_TIMEOUT,...holder})}catch{return false}}var releaseLease=(client2,identity2)=>trackRelease(identity2.names,endLease(client2,identity2));
-async function endLease(client2,identity2){const lease=findLease(identity2);if(lease)held.delete(identity2.value);const wasHeld=await(lease?lease.handle.release():
+async function endLease(client2,identity2){const key=keyOf(identity2);const lease=held.get(key);held.delete(key);const wasHeld=await(lease?lease.handle.release():
 revokeByValue(client2,identity2));if(!wasHeld)throw lostError(identity2.names[0],"it had ended before its release",0)}async function revokeByValue(client2,{names,
 value}){const{backend}=client2[INTERNALS]();const revocations=names.map(name=>backend.revoke({name,reason:RELEASED_BY_VALUE,ownerSuffix:ownerSuffix(value)}));return(await Promise.
 all(revocations)).every(Boolean)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){

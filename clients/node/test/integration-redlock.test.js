@@ -45,6 +45,13 @@ test("the drop-in", { concurrency: 5, timeout: 300_000 }, async (t) => {
     assert(await redis.pttl(key) + Date.now() >= lock.expiration);
   });
 
+  add("both: locks with the same value are independent", async (key) => {
+    const redlock = Object.assign(inStage("both"), { _random: () => "host-1" });
+    const pair = [await redlock.acquire([`${key}:1`], HOUR), await redlock.acquire([`${key}:2`], HOUR)];
+
+    for (const lock of pair) await (await lock.extend(HOUR)).release();
+  });
+
   for (const stage of ["both", "redlockd"]) {
     const redlock = inStage(stage);
 

@@ -17,13 +17,12 @@ import { SEVERAL_RESOURCES_REMEDY } from "./refusals.js";
 /**
  * @typedef {object} HeldLease
  * @property {FixedLeaseHandle} handle
- * @property {string[]} names
  * @property {boolean} isLost
  * @property {{ expiration: number }} [lock] the latest `Lock` object, which a loss invalidates
  */
 
 /**
- * The leases of this process until their ends, by value. Any instance can extend or release them.
+ * The leases of this process until their ends. Any instance can extend or release them.
  * @type {Map<string, HeldLease>}
  */
 const held = new Map();
@@ -32,10 +31,7 @@ const held = new Map();
 const FAILOVER_TIMEOUT = 100;
 
 /** @param {LockIdentity} identity */
-function findLease({ names, value }) {
-  const lease = held.get(value);
-  return lease?.names.length === names.length && names.every((name) => lease.names.includes(name)) ? lease : undefined;
-}
+const keyOf = ({ names, value }) => `${value}\n${names.length === 1 ? names[0] : [...names].sort().join("\n")}`;
 
 /** @param {string} value the lock's secret value, which the public owner label must not reveal */
 const ownerSuffix = (value) => ` #${sha256(value).slice(0, 32)}`;
@@ -49,10 +45,11 @@ const ownerSuffix = (value) => ` #${sha256(value).slice(0, 32)}`;
 export async function acquireLease(client, identity, { duration, wait, onLost }) {
   const { backend, owner } = client[INTERNALS]();
   const { names, value } = identity;
+  const key = keyOf(identity);
   let hasEnded = false;
   const observer = {
     onLost(/** @type {string} */ reason) {
-      const lease = held.get(value);
+      const lease = held.get(key);
       if (lease) lease.isLost = true;
       if (!lease?.lock) return;
       lease.lock.expiration = 0;
@@ -60,15 +57,15 @@ export async function acquireLease(client, identity, { duration, wait, onLost })
     },
     onEnded() {
       hasEnded = true;
-      held.delete(value);
+      held.delete(key);
     },
   };
 
   try {
     const handle = await backend.lockFixed(fixedSpec(names, duration, wait, ownerLabel(owner, ownerSuffix(value))), observer);
     /** @type {HeldLease} */
-    const lease = { handle, names, isLost: hasEnded, lock: undefined };
-    if (!hasEnded) held.set(value, lease);
+    const lease = { handle, isLost: hasEnded, lock: undefined };
+    if (!hasEnded) held.set(key, lease);
     return lease;
   } catch (error) {
     if (!(error instanceof Invalid) || names.length === 1) throw error;
@@ -81,7 +78,7 @@ export async function acquireLease(client, identity, { duration, wait, onLost })
  * @param {LockIdentity} identity
  */
 export function requireLease(identity) {
-  const lease = findLease(identity);
+  const lease = held.get(keyOf(identity));
   if (lease) return lease;
   throw new Lost(`this process holds no lease of ${sanitize(identity.names[0])}; to extend a lock in another process, use \`detach\` and \`attach\``);
 }
@@ -108,8 +105,9 @@ export const releaseLease = (client, identity) => trackRelease(identity.names, e
 
 /** @type {typeof releaseLease} */
 async function endLease(client, identity) {
-  const lease = findLease(identity);
-  if (lease) held.delete(identity.value);
+  const key = keyOf(identity);
+  const lease = held.get(key);
+  held.delete(key);
 
   const wasHeld = await (lease ? lease.handle.release() : revokeByValue(client, identity));
   if (!wasHeld) throw lostError(identity.names[0], "it had ended before its release", 0);
