@@ -60,7 +60,8 @@ pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
 
 /// Waits for longer than one request may take, and than the timeouts of a load balancer.
 pub async fn a_long_wait_keeps_its_place(program: Program) {
-    let wait = Duration::from_secs(if program.balancer.is_some() { 70 } else { 30 });
+    // The client leaves the queue between its requests of 10 s, so the release falls within one.
+    let wait = Duration::from_secs(if program.balancer.is_some() { 65 } else { 25 });
     let mut fixture = ScenarioFixture::start(program).await;
     let mut other = fixture.servers.first.client().await;
 
