@@ -15,6 +15,13 @@
 //! `Incarnations` and `Bootstrap` each own one part of the cluster's state, and do not depend on
 //! the view. [`MembershipView`] passes events to them, and has the rules that combine several.
 //!
+//! | Folder | Question |
+//! | --- | --- |
+//! | `identity` | Which server may act as a node? |
+//! | `node_list` | Which nodes form a quorum? |
+//! | `recovery` | Has a node lost data, and where does it get the locks back? |
+//! | `settings` | Which of the configured and the stored settings apply? |
+//!
 //! Terms in this module and its submodules:
 //!
 //! - The *membership record*, or *record*, is the value of `redlockd:member` on a node.
@@ -40,67 +47,47 @@ use crate::nodes::reconfiguration::{self, NodeListMatch};
 use crate::quorum::node_incarnation::{KnownIncarnations, NodeSet};
 use crate::quorum::{NodeIndex, Quorum};
 
-mod announcements;
-mod anonymous_server;
 mod bootstrap;
-mod data_loss_policy;
-mod displacement;
 mod identity;
-mod identity_checks;
 mod incarnations;
-mod key_prefixes;
-mod known_policy;
-mod known_settings;
-mod lossless_failover;
-mod next_node_list;
 mod node;
-mod node_groups;
-mod node_list_change;
-mod node_lists;
-mod only_node;
+mod node_list;
 mod phase;
 pub mod preflight;
 mod record_updates;
 mod recovery;
-mod recovery_state;
-mod redis_failover;
-mod replaced_server;
-mod resumption_detector;
-mod servers_in_use;
 mod settings;
-mod standby;
-mod stored_list;
-mod stored_max_ttl;
-mod token_floor;
 mod vote_status;
 
-#[doc(hidden)]
-pub use announcements::{Announcement, AnnouncementReading, AnnouncementWatch};
-#[doc(hidden)]
-pub use anonymous_server::AnonymousServerConflict;
 use bootstrap::Bootstrap;
 use identity::Identity;
 use incarnations::Incarnations;
-use key_prefixes::KeyPrefixes;
-use known_policy::KnownPolicy;
-use known_settings::KnownSettings;
 use node::{NodeMembership, TokenBlock};
-use node_lists::NodeLists;
+use node_list::known_lists::NodeLists;
 use phase::Phase;
-use token_floor::SeenToken;
+use recovery::token_floor::SeenToken;
+use settings::key_prefixes::KeyPrefixes;
+use settings::known_policy::KnownPolicy;
+use settings::known_settings::KnownSettings;
 
 #[doc(hidden)]
-pub use key_prefixes::listed_key_prefixes;
+pub use identity::anonymous_server::AnonymousServerConflict;
 #[doc(hidden)]
-pub use lossless_failover::ReplicationReport;
-pub use node_groups::{NodeGroupConfig, ServedLockNames};
-pub use node_list_change::FencingCounterHandoff;
-pub use redis_failover::ReplicationInfo;
+pub use identity::replaced_server::DEFAULT_FAILOVER_MARGIN;
+pub use node_list::counter_handoff::FencingCounterHandoff;
 #[doc(hidden)]
-pub use replaced_server::DEFAULT_FAILOVER_MARGIN;
+pub use recovery::lossless_failover::ReplicationReport;
+pub use recovery::redis_failover::ReplicationInfo;
 #[doc(hidden)]
-pub use resumption_detector::ResumptionDetector;
-pub use settings::{SettingChangeBlocker, SettingFlags, SettingsError, StoredSettings};
+pub use recovery::resumption_detector::ResumptionDetector;
+#[doc(hidden)]
+pub use settings::announcements::{Announcement, AnnouncementReading, AnnouncementWatch};
+#[doc(hidden)]
+pub use settings::key_prefixes::listed_key_prefixes;
+pub use settings::node_groups::{NodeGroupConfig, ServedLockNames};
+pub use settings::operator_changes::{
+    SettingChangeBlocker, SettingFlags, SettingsError, StoredSettings,
+};
 pub use vote_status::VoteStatus;
 
 pub use crate::nodes::membership_record::{FencingCounterKind, RecoveryReason};

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::displacement::Displacement;
-use super::key_prefixes::KeyPrefixes;
+use super::identity::displacement::Displacement;
+use super::identity::replaced_server::NodeKind;
+use super::identity::servers_in_use::InUseEntries;
+use super::node_list::stored_list::is_marked_uncommitted;
 use super::phase::Phase;
-use super::recovery_state::RecoveryState;
-use super::redis_failover::{MAX_PROBE_GAP, ReplicationHistory, ReplicationInfo};
-use super::replaced_server::NodeKind;
-use super::servers_in_use::InUseEntries;
-use super::stored_list::is_marked_uncommitted;
+use super::recovery::redis_failover::{MAX_PROBE_GAP, ReplicationHistory, ReplicationInfo};
+use super::recovery::state::RecoveryState;
+use super::settings::key_prefixes::KeyPrefixes;
 use super::{MembershipRecordChange, MembershipRecordState};
 use crate::fencing::TokenBlockEnd;
 use crate::nodes::clock_step::ClockSample;

@@ -31,7 +31,7 @@ use std::time::Duration;
 use super::RecoveryAction::{
     Counters as RestoreCounters, Lengthen as ExtendLocks, Nothing as AdmitAsNew,
 };
-use super::node_lists::NodeList;
+use super::node_list::known_lists::NodeList;
 use super::{
     AnonymousServerConflict, MembershipRecordChange, MembershipRecordState, MembershipView,
     RecoveryAction, Resync,

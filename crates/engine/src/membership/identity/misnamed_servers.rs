@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Identity;
-use crate::membership::servers_in_use::IN_USE_TTL;
+use super::servers_in_use::IN_USE_TTL;
 use crate::nodes::node_identity::{IdentityReading, IdentityUpdate, NodeIdentity};
 use crate::quorum::NodeIndex;
 

@@ -10,8 +10,14 @@ use crate::nodes::membership_record::{IncarnationId, MembershipRecord};
 use crate::nodes::node_identity::{ClusterId, IdentityError, IdentityReading};
 use crate::quorum::{NodeIndex, Quorum};
 
+pub(super) mod anonymous_server;
+mod checks;
+pub(super) mod displacement;
 mod misnamed_servers;
 mod new_cluster_id;
+mod only_node;
+pub(super) mod replaced_server;
+pub(super) mod servers_in_use;
 
 use new_cluster_id::ClusterIdHistory;
 pub(super) use new_cluster_id::{FollowConditions, quorum_time};

@@ -8,14 +8,14 @@ use crate::quorum::Quorum;
 
 /// A list of node names and its quorum.
 #[derive(Clone, Debug)]
-pub(super) struct NodeList {
+pub(in crate::membership) struct NodeList {
     pub names: Vec<Arc<str>>,
     pub quorum: Quorum,
 }
 
 /// The node lists that this proxy currently uses.
 #[derive(Debug)]
-pub(super) struct NodeLists {
+pub(in crate::membership) struct NodeLists {
     /// The list that this proxy writes into membership records.
     current: NodeList,
     /// The node list that `current` replaced. `None` once it can no longer get a quorum.
@@ -36,7 +36,7 @@ pub(super) struct NodeLists {
 }
 
 impl NodeLists {
-    pub(super) fn new(configured: &[Arc<str>], quorum: Quorum) -> Self {
+    pub(in crate::membership) fn new(configured: &[Arc<str>], quorum: Quorum) -> Self {
         let current = NodeList { names: configured.to_vec(), quorum };
         Self {
             current,
@@ -67,7 +67,7 @@ impl NodeLists {
     }
 
     /// Forgets all lists, because the configured names have changed.
-    pub(super) fn rename(&mut self, configured: &[Arc<str>], quorum: Quorum) {
+    pub(in crate::membership) fn rename(&mut self, configured: &[Arc<str>], quorum: Quorum) {
         *self = Self { handed_off: self.handed_off, ..Self::new(configured, quorum) };
     }
 
@@ -100,20 +100,20 @@ impl NodeLists {
         self.handed_off = Some(began);
     }
 
-    pub(super) fn current(&self) -> &NodeList {
+    pub(in crate::membership) fn current(&self) -> &NodeList {
         &self.current
     }
 
     /// Returns the names in the current list.
-    pub(super) fn names(&self) -> &[Arc<str>] {
+    pub(in crate::membership) fn names(&self) -> &[Arc<str>] {
         &self.current.names
     }
 
-    pub(super) fn previous(&self) -> Option<&NodeList> {
+    pub(in crate::membership) fn previous(&self) -> Option<&NodeList> {
         self.previous.as_ref()
     }
 
-    pub(super) fn is_proposal(&self) -> bool {
+    pub(in crate::membership) fn is_proposal(&self) -> bool {
         self.is_proposal
     }
 

@@ -7,9 +7,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::next_node_list::ListChangeBlocker;
-use super::{Announcement, MembershipView};
 use crate::lease::Ttl;
+use crate::membership::node_list::next_list::ListChangeBlocker;
+use crate::membership::{Announcement, MembershipView};
 use crate::nodes::reconfiguration::{self, is_same};
 use crate::quorum::{MAX_NODES, Quorum};
 
@@ -24,7 +24,7 @@ pub struct SettingFlags {
 
 impl SettingFlags {
     /// Returns the announcements of the flagged settings.
-    pub(super) fn announcements(self) -> impl Iterator<Item = Announcement> {
+    pub(in crate::membership) fn announcements(self) -> impl Iterator<Item = Announcement> {
         let nodes = self.nodes.then_some(Announcement::NodeList);
         nodes.into_iter().chain(self.max_ttl.then_some(Announcement::MaxTtl))
     }

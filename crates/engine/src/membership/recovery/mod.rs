@@ -9,6 +9,12 @@ use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::node_incarnation::{NodeSet, largest_agreeing_set};
 use crate::quorum::{NodeIndex, Quorum};
 
+pub(super) mod lossless_failover;
+pub(super) mod redis_failover;
+pub(super) mod resumption_detector;
+pub(super) mod state;
+pub(super) mod token_floor;
+
 /// The delay before locks are copied from a healthy node to one that lost data.
 ///
 /// The delay starts when the healthy node stored the recovering node's new incarnation ID. Requests

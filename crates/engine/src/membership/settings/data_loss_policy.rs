@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use super::known_policy::VersionedPolicy;
-use super::{Announcement, MembershipView};
 use crate::fencing::BLOCK_SIZE;
+use crate::membership::{Announcement, MembershipView};
 use crate::nodes::membership_record::RecordedRecovery;
 use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;
@@ -56,7 +56,7 @@ impl MembershipView {
         self.policy.has_conflict()
     }
 
-    pub(super) fn policy_conflict_message(&self) -> String {
+    pub(in crate::membership) fn policy_conflict_message(&self) -> String {
         let group = match &*self.cluster.group.name {
             "" => String::new(),
             name => format!("--group {name} "),
@@ -119,7 +119,7 @@ impl MembershipView {
 
     /// Merges the policy that an accepted server stores. If no node stores one, a first start takes
     /// the configured policy, and a cluster that has been used keeps `wait`.
-    pub(super) fn learn_policy(&mut self, stored: Option<VersionedPolicy>) {
+    pub(in crate::membership) fn learn_policy(&mut self, stored: Option<VersionedPolicy>) {
         let had_conflict = self.has_policy_conflict();
         self.needs_broadcast |= self.policy.learn(stored, self.identity.accepted_readings());
 
@@ -128,7 +128,7 @@ impl MembershipView {
         }
     }
 
-    pub(super) fn resumes(&self) -> bool {
+    pub(in crate::membership) fn resumes(&self) -> bool {
         self.policy.resumes(self.identity.has_read_voter())
     }
 
@@ -168,7 +168,7 @@ impl MembershipView {
     }
 
     /// Returns whether a recovering node may vote now with the keys that it has.
-    pub(super) fn may_resume(&self, node: NodeIndex) -> bool {
+    pub(in crate::membership) fn may_resume(&self, node: NodeIndex) -> bool {
         if !self.resumes() || !self.is_policy_stored() {
             return false;
         }
@@ -200,7 +200,7 @@ impl MembershipView {
     }
 
     /// Remembers the recovery `joining` if `resume` would shorten its wait after a clock step.
-    pub(super) fn learn_clock_step(&mut self, joining: &RecordedRecovery) {
+    pub(in crate::membership) fn learn_clock_step(&mut self, joining: &RecordedRecovery) {
         let is_long = joining.ahead_ms.is_some_and(|ms| ms > MAX_CLOCK_STEP_WAIT_MS);
         if is_long && self.has_one_node() {
             self.last_long_clock_step = Some(joining.since_ms);

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::MembershipView;
+use crate::membership::MembershipView;
 use crate::nodes::membership_record::IncarnationId;
 use crate::quorum::{NodeIndex, Quorum};
 

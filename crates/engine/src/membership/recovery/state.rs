@@ -4,12 +4,12 @@
 
 use std::sync::Arc;
 
-use super::MembershipRecordChange;
+use crate::membership::MembershipRecordChange;
 use crate::nodes::membership_record::{MembershipRecord, RecordedRecovery};
 
 /// This proxy's part in the recoveries of one node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RecoveryState {
+pub(in crate::membership) struct RecoveryState {
     running: RunningRecovery,
     /// The last membership record that this proxy wrote for the node's recovery.
     ///
@@ -40,7 +40,7 @@ fn parse_heartbeat(text: &str) -> Option<(Arc<str>, u64)> {
 
 impl RecoveryState {
     /// Notes that this proxy has sent `change`. Returns whether it changes the recovery ID.
-    pub(super) fn on_write(&mut self, change: &MembershipRecordChange) -> bool {
+    pub(in crate::membership) fn on_write(&mut self, change: &MembershipRecordChange) -> bool {
         let old = parse_heartbeat(&change.expected);
         let new = parse_heartbeat(&change.new);
         // An update that only adds incarnation IDs does not make this proxy the owner.
@@ -53,7 +53,7 @@ impl RecoveryState {
     }
 
     /// Decides whether this proxy runs the recovery `joining`, which is part of the record `text`.
-    pub(super) fn on_read(&mut self, joining: &RecordedRecovery, text: &str) {
+    pub(in crate::membership) fn on_read(&mut self, joining: &RecordedRecovery, text: &str) {
         let is_own_write = self.last_written.as_deref() == Some(text);
         if is_own_write || (self.is_owned(joining) && !self.is_taken_over(joining)) {
             self.running.owned_id = Some(joining.mark.clone());
@@ -72,27 +72,30 @@ impl RecoveryState {
         self.running.locks_read = locks_read;
     }
 
-    pub(super) fn on_finished(&mut self) {
+    pub(in crate::membership) fn on_finished(&mut self) {
         self.running = RunningRecovery::default();
     }
 
-    pub(super) fn disown(&mut self) {
+    pub(in crate::membership) fn disown(&mut self) {
         self.running.owned_id = None;
     }
 
-    pub(super) fn confirm_old_server_stopped(&mut self, recovery_id: Option<Arc<str>>) {
+    pub(in crate::membership) fn confirm_old_server_stopped(
+        &mut self,
+        recovery_id: Option<Arc<str>>,
+    ) {
         self.confirmed_id = recovery_id;
     }
 
-    pub(super) fn is_owned(&self, joining: &RecordedRecovery) -> bool {
+    pub(in crate::membership) fn is_owned(&self, joining: &RecordedRecovery) -> bool {
         self.running.owned_id.as_ref() == Some(&joining.mark)
     }
 
-    pub(super) fn confirmed_id(&self) -> Option<&Arc<str>> {
+    pub(in crate::membership) fn confirmed_id(&self) -> Option<&Arc<str>> {
         self.confirmed_id.as_ref()
     }
 
-    pub(super) fn locks_read(&self) -> u64 {
+    pub(in crate::membership) fn locks_read(&self) -> u64 {
         self.running.locks_read
     }
 }

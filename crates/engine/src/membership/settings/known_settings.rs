@@ -5,14 +5,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::settings::SettingFlags;
+use super::operator_changes::SettingFlags;
 use crate::lease::Ttl;
 use crate::lease::validity::DriftFactor;
 use crate::nodes::operator_overrides::{OperatorOverrides, VersionedSetting};
 
 /// This proxy's knowledge of the settings that the nodes store.
 #[derive(Debug)]
-pub(super) struct KnownSettings {
+pub(in crate::membership) struct KnownSettings {
     configured_max_ttl: Ttl,
     drift: DriftFactor,
     /// The latest known settings that an operator has set with `nodes set` or `limits set`.
@@ -32,7 +32,7 @@ pub(super) struct KnownSettings {
 }
 
 impl KnownSettings {
-    pub(super) fn new(configured_max_ttl: Ttl, drift: DriftFactor) -> Self {
+    pub(in crate::membership) fn new(configured_max_ttl: Ttl, drift: DriftFactor) -> Self {
         Self {
             configured_max_ttl,
             drift,
@@ -46,7 +46,7 @@ impl KnownSettings {
     }
 
     /// Merges the pinned settings of a record. Returns whether any of them is newer.
-    pub(super) fn learn_pins(&mut self, pins: &OperatorOverrides) -> bool {
+    pub(in crate::membership) fn learn_pins(&mut self, pins: &OperatorOverrides) -> bool {
         let limit = self.pins.max_ttl_ms.clone();
         let has_changed = self.pins.merge(pins);
         if limit != self.pins.max_ttl_ms {
@@ -56,7 +56,7 @@ impl KnownSettings {
     }
 
     /// Merges the `max_ttl` of a record. Returns whether it exceeds all known values.
-    pub(super) fn learn_max_ttl(&mut self, max_ttl_ms: u64) -> bool {
+    pub(in crate::membership) fn learn_max_ttl(&mut self, max_ttl_ms: u64) -> bool {
         if mutant!("longest-ttl-is-not-read") {
             return false;
         }
@@ -99,16 +99,16 @@ impl KnownSettings {
     }
 
     /// Discards the time for which longer leases have been expiring.
-    pub(super) fn restart_lowering(&mut self) {
+    pub(in crate::membership) fn restart_lowering(&mut self) {
         self.limit_stored_since = None;
     }
 
-    pub(super) fn pin_nodes(&mut self, target: Vec<Arc<str>>, now_ms: u64) {
+    pub(in crate::membership) fn pin_nodes(&mut self, target: Vec<Arc<str>>, now_ms: u64) {
         self.pins.nodes = Some(VersionedSetting::after(self.pins.nodes.as_ref(), now_ms, target));
         self.restart_lowering();
     }
 
-    pub(super) fn pin_max_ttl(&mut self, max_ttl: Ttl, now_ms: u64) {
+    pub(in crate::membership) fn pin_max_ttl(&mut self, max_ttl: Ttl, now_ms: u64) {
         let earlier = self.pins.max_ttl_ms.as_ref();
         self.pins.max_ttl_ms = Some(VersionedSetting::after(earlier, now_ms, max_ttl.as_millis()));
         self.restart_lowering();
@@ -118,11 +118,11 @@ impl KnownSettings {
         self.unused = unused;
     }
 
-    pub(super) fn pins(&self) -> &OperatorOverrides {
+    pub(in crate::membership) fn pins(&self) -> &OperatorOverrides {
         &self.pins
     }
 
-    pub(super) fn unused(&self) -> SettingFlags {
+    pub(in crate::membership) fn unused(&self) -> SettingFlags {
         self.unused
     }
 
@@ -135,7 +135,7 @@ impl KnownSettings {
     ///
     /// This proxy's configured `max_ttl` is included only if too few nodes have kept their data to
     /// show which value was really in use.
-    pub(super) fn stored_max_ttl_ms(&self) -> u64 {
+    pub(in crate::membership) fn stored_max_ttl_ms(&self) -> u64 {
         if self.has_intact_quorum {
             self.largest_ms
         } else {
@@ -152,7 +152,7 @@ impl KnownSettings {
     }
 
     /// Returns the stored `max_ttl` plus the allowance for clock drift.
-    pub(super) fn quarantine(&self) -> Duration {
+    pub(in crate::membership) fn quarantine(&self) -> Duration {
         let mut ms = self.stored_max_ttl_ms();
         if mutant!("quarantine-ends-early") {
             ms /= 4;

@@ -7,13 +7,13 @@
 
 use std::sync::Arc;
 
-use super::MembershipView;
+use crate::membership::MembershipView;
 use crate::nodes::node_identity::{DataLossPolicy, IdentityError, IdentityReading};
 use crate::quorum::Quorum;
 
 impl MembershipView {
     /// Returns whether one node is listed, and no previous list can still form a quorum.
-    pub(super) fn has_one_node(&self) -> bool {
+    pub(in crate::membership) fn has_one_node(&self) -> bool {
         self.list_quorum().listed() == 1 && self.previous_quorum().is_none()
     }
 

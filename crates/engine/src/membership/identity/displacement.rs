@@ -9,9 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MembershipView;
 use super::replaced_server::NOT_STARTED_MS;
 use super::servers_in_use::IN_USE_TTL;
+use crate::membership::MembershipView;
 use crate::nodes::cluster_clocks::ALL_NODES_TIMEOUT;
 use crate::nodes::membership_record::{IncarnationId, MembershipRecord, RecoveryReason};
 use crate::nodes::node_identity::InUseEntry;
@@ -28,7 +28,7 @@ const DNS_SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// The state of the displacement rule for one node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Displacement {
+pub(in crate::membership) struct Displacement {
     /// The latest incarnation ID that a server in use has recorded for the node.
     confirmed: IncarnationId,
     /// The other server that is in use for the node, while it blocks the connected one.
@@ -49,7 +49,7 @@ struct RivalServer {
 
 impl Displacement {
     /// Takes over the state that outlasts a reload.
-    pub(super) fn inherit(&mut self, previous: &Self) {
+    pub(in crate::membership) fn inherit(&mut self, previous: &Self) {
         self.confirmed = previous.confirmed;
     }
 
@@ -80,7 +80,7 @@ impl MembershipView {
     ///
     /// A proxy that reached no server in use can have started a recovery. Its incarnation ID is
     /// ignored while the node's server is in use, unless a surviving node has recorded it.
-    pub(super) fn review_displacements(&mut self) {
+    pub(in crate::membership) fn review_displacements(&mut self) {
         let survivors = self.survivors();
         let mut displacing = Vec::new();
         for node in 0..self.nodes.len() {
@@ -224,11 +224,11 @@ impl MembershipView {
         if id >= least && !is_obsolete { Some(newest) } else { None }
     }
 
-    pub(super) fn can_resync(&self, node: NodeIndex) -> bool {
+    pub(in crate::membership) fn can_resync(&self, node: NodeIndex) -> bool {
         self.can_scan_locks() && self.has_other_voters(node)
     }
 
-    pub(super) fn has_blocked_record(&self, node: NodeIndex) -> bool {
+    pub(in crate::membership) fn has_blocked_record(&self, node: NodeIndex) -> bool {
         self.record(node).is_some_and(|record| *record.run_id == *BLOCKED)
     }
 
@@ -237,7 +237,7 @@ impl MembershipView {
     /// A blocked record outlasts a restart of the proxy. Silence does not end it: another node must
     /// show that the entry has expired, or an operator must confirm that the other server is
     /// stopped.
-    pub(super) fn is_blocked(&self, node: NodeIndex) -> bool {
+    pub(in crate::membership) fn is_blocked(&self, node: NodeIndex) -> bool {
         let known = &self.nodes[node];
         let has_rival = known.is_read() && known.displacement.rival.is_some();
         has_rival || (self.has_blocked_record(node) && !self.may_unblock(node))
@@ -263,13 +263,13 @@ impl MembershipView {
     }
 
     /// Returns whether the node's recovery began while another server was in use.
-    pub(super) fn must_restart_recovery(&self, node: NodeIndex) -> bool {
+    pub(in crate::membership) fn must_restart_recovery(&self, node: NodeIndex) -> bool {
         let invalid = self.nodes[node].displacement.invalid_recovery.as_ref();
         self.recovery_of(node).is_some_and(|joining| Some(&joining.mark) == invalid)
     }
 
     /// Returns the record that keeps a server blocked, once its rival is known to run beside it.
-    pub(super) fn due_blocked_record(
+    pub(in crate::membership) fn due_blocked_record(
         &self,
         node: NodeIndex,
         random: impl FnOnce() -> u128,

@@ -4,15 +4,15 @@
 
 use std::time::Duration;
 
-use super::MembershipView;
 use crate::fencing::Token;
+use crate::membership::MembershipView;
 
 /// The limit of the allowance for unseen tokens, at one token per microsecond.
 const MAX_ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// The highest token or base of the quorum counter that this proxy has seen.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct SeenToken {
+pub(in crate::membership) struct SeenToken {
     /// The value, or zero if the proxy has seen none.
     pub number: u64,
     seen_at: Duration,

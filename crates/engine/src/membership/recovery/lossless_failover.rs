@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{MembershipRecordChange, MembershipView};
+use crate::membership::{MembershipRecordChange, MembershipView};
 use crate::nodes::clock_step::{ClockCheckResult, ClockSample};
 use crate::nodes::membership_record::{EVICTED, MembershipRecord};
 use crate::quorum::NodeIndex;

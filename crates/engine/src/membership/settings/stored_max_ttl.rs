@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::MembershipView;
+use crate::membership::MembershipView;
 use crate::nodes::membership_record::MembershipRecord;
 use crate::nodes::reconfiguration::NodeListMatch;
 use crate::quorum::{NodeIndex, Quorum};
@@ -42,7 +42,7 @@ impl MembershipView {
     /// Recomputes the stored `max_ttl` and the longest TTL that may be granted.
     ///
     /// Also notes when all nodes have stored the limit that an operator has set.
-    pub(super) fn review_max_ttl(&mut self) {
+    pub(in crate::membership) fn review_max_ttl(&mut self) {
         let list = self.list_quorum();
         let has_intact_quorum = self.has_intact_quorum(list)
             || self.previous_quorum().is_some_and(|previous| self.has_intact_quorum(previous));
@@ -82,7 +82,11 @@ impl MembershipView {
     }
 
     /// Returns the `max_ttl` that the node with `record` should store now, in milliseconds.
-    pub(super) fn due_max_ttl_ms(&self, node: NodeIndex, record: &MembershipRecord) -> u64 {
+    pub(in crate::membership) fn due_max_ttl_ms(
+        &self,
+        node: NodeIndex,
+        record: &MembershipRecord,
+    ) -> u64 {
         if record.joining.is_some() {
             return record.max_ttl_ms.max(self.settings.stored_max_ttl_ms());
         }

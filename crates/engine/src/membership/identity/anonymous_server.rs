@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use super::{FencingCounterKind, MembershipView, SettingsError};
+use crate::membership::{FencingCounterKind, MembershipView, SettingsError};
 use crate::nodes::membership_record::ANONYMOUS;
 use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;

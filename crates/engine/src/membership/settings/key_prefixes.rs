@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::MembershipView;
+use crate::membership::MembershipView;
 use crate::quorum::NodeIndex;
 
 const FIELD: &str = " prefixes=";
@@ -38,18 +38,18 @@ const EMPTY_PREFIX_MARGIN: u64 = 600;
 
 /// A set of key prefixes, each with the time of its last use in Unix seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct KeyPrefixes(BTreeMap<Arc<str>, u64>);
+pub(in crate::membership) struct KeyPrefixes(BTreeMap<Arc<str>, u64>);
 
 impl KeyPrefixes {
     /// Reads the prefixes from the text of a membership record. Ignores malformed entries.
-    pub(super) fn parse(record: &str) -> Self {
+    pub(in crate::membership) fn parse(record: &str) -> Self {
         let (_, value, _) = split_field(record);
         Self(value.split(',').filter_map(parse_entry).collect())
     }
 
     /// Formats the set as the `prefixes=` field of a membership record, with a leading space.
     /// Returns an empty string for an empty set.
-    pub(super) fn to_field(&self) -> String {
+    pub(in crate::membership) fn to_field(&self) -> String {
         if self.0.is_empty() {
             return String::new();
         }
@@ -59,7 +59,7 @@ impl KeyPrefixes {
     }
 
     /// Adds the entries of `other`, and keeps the later time of each.
-    pub(super) fn merge(&mut self, other: &Self) {
+    pub(in crate::membership) fn merge(&mut self, other: &Self) {
         for (prefix, used) in &other.0 {
             let known = self.0.entry(prefix.clone()).or_default();
             *known = (*known).max(*used);
@@ -67,7 +67,7 @@ impl KeyPrefixes {
     }
 
     /// Returns whether merging `other` would change nothing.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(in crate::membership) fn covers(&self, other: &Self) -> bool {
         other.0.iter().all(|(prefix, used)| self.0.get(prefix) >= Some(used))
     }
 
@@ -148,7 +148,7 @@ impl MembershipView {
     ///
     /// Copying locks must be enabled, and no prefix in use may be empty. With an empty prefix, a
     /// recovery could copy or extend the keys of other programs.
-    pub(super) fn can_scan_locks(&self) -> bool {
+    pub(in crate::membership) fn can_scan_locks(&self) -> bool {
         self.cluster.allows_resync() && !self.prefixes.0.contains_key("")
     }
 
@@ -161,7 +161,7 @@ impl MembershipView {
     }
 
     /// Refreshes the last-use time of this proxy's key prefix, and forgets the unused prefixes.
-    pub(super) fn review_prefixes(&mut self) {
+    pub(in crate::membership) fn review_prefixes(&mut self) {
         let sampled = self.members().filter(|node| self.clocks.sampled(*node).is_some());
         let times_ms = sampled.map(|node| self.now_ms(node, self.last_reply()));
         let Some(earliest_ms) = times_ms.clone().min() else { return };
@@ -194,7 +194,7 @@ impl MembershipView {
     ///
     /// Also returns `true` if the record lists no prefixes, because older proxies drop the field
     /// when they write.
-    pub(super) fn lists_own_prefix(&self, node: NodeIndex) -> bool {
+    pub(in crate::membership) fn lists_own_prefix(&self, node: NodeIndex) -> bool {
         let Some(own) = self.own_prefix() else { return true };
         let known = &self.nodes[node];
         let listed = &known.extras().prefixes;
@@ -207,7 +207,7 @@ impl MembershipView {
     /// If only the key prefixes differ, a write is needed only for a voting node that lacks a
     /// prefix. Older proxies remove the prefixes from the records of non-voting nodes, so old and
     /// new proxies would keep overwriting each other there.
-    pub(super) fn needs_write(&self, node: NodeIndex, new: &str) -> bool {
+    pub(in crate::membership) fn needs_write(&self, node: NodeIndex, new: &str) -> bool {
         let known = &self.nodes[node];
         if without_prefixes(&known.connection().text) != without_prefixes(new) {
             return true;

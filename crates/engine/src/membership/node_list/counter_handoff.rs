@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::MembershipView;
+use crate::membership::MembershipView;
 use crate::nodes::membership_record::MembershipRecord;
 use crate::nodes::reconfiguration::{self, NodeListMatch};
 use crate::quorum::node_incarnation::NodeSet;
@@ -49,7 +49,11 @@ impl MembershipView {
     /// A quorum must report that the minimum interval since the previous change has passed. The new
     /// list is then written to one node first, so that its compare-and-swap decides between
     /// competing changes.
-    pub(super) fn may_replace_list(&self, node: NodeIndex, present: &MembershipRecord) -> bool {
+    pub(in crate::membership) fn may_replace_list(
+        &self,
+        node: NodeIndex,
+        present: &MembershipRecord,
+    ) -> bool {
         let Some(quorum) = Quorum::of(present.nodes.len()) else { return false };
         if self.list_awaiting_handoff().is_some() {
             return false;
@@ -194,7 +198,7 @@ impl MembershipView {
     ///
     /// This time is written to a recovering node's record, so that its restart does not shorten the
     /// wait before the next change.
-    pub(super) fn latest_list_change_ms(&self, node: NodeIndex) -> u64 {
+    pub(in crate::membership) fn latest_list_change_ms(&self, node: NodeIndex) -> u64 {
         let now = self.last_reply();
         let changes = self.records().filter(|(other, record)| {
             *other != node

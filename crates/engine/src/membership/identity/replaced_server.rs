@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
-use super::MembershipView;
 use crate::lease::validity::ceil_millis;
+use crate::membership::MembershipView;
 use crate::nodes::membership_record::{IncarnationId, RecordedRecovery};
 use crate::quorum::{NodeIndex, Quorum};
 
@@ -26,7 +26,7 @@ pub(super) const NOT_STARTED_MS: u64 = 100_000_000_000_000;
 
 /// The way in which a proxy finds a node's server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum NodeKind {
+pub(in crate::membership) enum NodeKind {
     #[default]
     Plain,
     Sentinel,
@@ -39,7 +39,7 @@ impl RecordedRecovery {
     /// Returns whether the recovery is on hold because the node's old server might still vote.
     ///
     /// The node's quarantine cannot start until that is ruled out.
-    pub(super) fn awaits_old_server(&self) -> bool {
+    pub(in crate::membership) fn awaits_old_server(&self) -> bool {
         self.since_ms >= NOT_STARTED_MS
     }
 }
@@ -84,7 +84,7 @@ impl MembershipView {
         self.recovery_of(node).is_some_and(|joining| joining.since_ms > self.nodes[node].node_ms())
     }
 
-    pub(super) fn recovery_of(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
+    pub(in crate::membership) fn recovery_of(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
         self.record(node)?.joining.as_ref()
     }
 
@@ -92,7 +92,11 @@ impl MembershipView {
     ///
     /// The result is in Unix milliseconds on the node's clock. `id` is the node's new incarnation
     /// ID. If the node's previous recovery is unfinished, its delay carries over to the new one.
-    pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
+    pub(in crate::membership) fn first_quarantine_start_ms(
+        &self,
+        node: NodeIndex,
+        id: IncarnationId,
+    ) -> u64 {
         let known = &self.nodes[node];
         // Proxies leave the old primary of a Sentinel service within the failover margin.
         if known.kind == NodeKind::Sentinel {
@@ -127,7 +131,7 @@ impl MembershipView {
     ///
     /// The result is in Unix milliseconds on the node's clock. `joining` is the node's running
     /// recovery.
-    pub(super) fn due_quarantine_start_ms(
+    pub(in crate::membership) fn due_quarantine_start_ms(
         &self,
         node: NodeIndex,
         id: IncarnationId,
@@ -146,7 +150,7 @@ impl MembershipView {
     /// Returns the node's current time plus `nodes.failover_margin`, in Unix milliseconds.
     ///
     /// This is the latest time at which a quarantine may be scheduled to start.
-    pub(super) fn latest_start_ms(&self, node: NodeIndex) -> u64 {
+    pub(in crate::membership) fn latest_start_ms(&self, node: NodeIndex) -> u64 {
         let now_ms = self.nodes[node].node_ms();
         if mutant!("no-failover-margin") {
             return now_ms;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::MembershipView;
+use crate::membership::MembershipView;
 use crate::nodes::membership_record::{IncarnationId, RecoveryReason};
 use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;

@@ -2,7 +2,7 @@
 //!
 //! See `docs/design/protocol/recovery.md`, "Changing the policy".
 
-use super::Announcement;
+use crate::membership::Announcement;
 use crate::nodes::membership_record::RecoveryReason;
 use crate::nodes::node_identity::{DataLossPolicy, IdentityReading};
 
@@ -22,7 +22,7 @@ enum PolicySource {
 
 /// This proxy's knowledge of the data loss policy.
 #[derive(Debug)]
-pub(super) struct KnownPolicy {
+pub(in crate::membership) struct KnownPolicy {
     /// The latest known policy. `None` means `wait`.
     stored: Option<VersionedPolicy>,
     configured: DataLossPolicy,
@@ -33,7 +33,7 @@ pub(super) struct KnownPolicy {
 }
 
 impl KnownPolicy {
-    pub(super) fn new() -> Self {
+    pub(in crate::membership) fn new() -> Self {
         Self {
             stored: None,
             configured: DataLossPolicy::Wait,
@@ -42,20 +42,20 @@ impl KnownPolicy {
         }
     }
 
-    pub(super) fn configure(&mut self, policy: DataLossPolicy) {
+    pub(in crate::membership) fn configure(&mut self, policy: DataLossPolicy) {
         self.configured = policy;
     }
 
-    pub(super) fn set_explicit(&mut self, is_explicit: bool) {
+    pub(in crate::membership) fn set_explicit(&mut self, is_explicit: bool) {
         self.is_explicit = is_explicit;
     }
 
-    pub(super) fn inherit(&mut self, previous: &Self) {
+    pub(in crate::membership) fn inherit(&mut self, previous: &Self) {
         self.stored = previous.stored;
         self.has_served_under_wait = previous.has_served_under_wait;
     }
 
-    pub(super) fn on_voting_quorum(&mut self) {
+    pub(in crate::membership) fn on_voting_quorum(&mut self) {
         self.has_served_under_wait |= self.in_effect() == DataLossPolicy::Wait;
     }
 
@@ -93,7 +93,7 @@ impl KnownPolicy {
     }
 
     /// Returns the policy that would apply if the server of `reading` were the only node.
-    pub(super) fn for_only_node(&self, reading: &IdentityReading) -> DataLossPolicy {
+    pub(in crate::membership) fn for_only_node(&self, reading: &IdentityReading) -> DataLossPolicy {
         match self.stored.max(reading.identity.policy) {
             Some((_, policy)) => policy,
             None if shows_earlier_policy(reading) => DataLossPolicy::Wait,
@@ -102,11 +102,11 @@ impl KnownPolicy {
     }
 
     #[inline]
-    pub(super) fn stored(&self) -> Option<VersionedPolicy> {
+    pub(in crate::membership) fn stored(&self) -> Option<VersionedPolicy> {
         self.stored
     }
 
-    pub(super) fn version(&self) -> u64 {
+    pub(in crate::membership) fn version(&self) -> u64 {
         self.stored.unwrap_or_default().0
     }
 
@@ -122,7 +122,7 @@ impl KnownPolicy {
 
     /// Returns whether nodes skip their quarantine. `has_read_voter` is whether the proxy has read
     /// a server that had kept its data.
-    pub(super) fn resumes(&self, has_read_voter: bool) -> bool {
+    pub(in crate::membership) fn resumes(&self, has_read_voter: bool) -> bool {
         // The stored `resume` may come from a snapshot that precedes a change to `wait`.
         let is_unwanted = self.has_unwanted_resume_from(PolicySource::FirstStart)
             || self.has_unwanted_resume_from(PolicySource::Rollout);

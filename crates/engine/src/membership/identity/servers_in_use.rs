@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MembershipView;
 use crate::fencing::TokenBlockEnd;
+use crate::membership::MembershipView;
 use crate::nodes::node_identity::InUseEntry;
 use crate::quorum::NodeIndex;
 
@@ -23,13 +23,13 @@ const COUNTER_IN_USE_TTL: Duration = Duration::from_secs(3);
 
 /// The in-use entries that one node stores.
 #[derive(Clone, Debug, Default)]
-pub(super) struct InUseEntries {
+pub(in crate::membership) struct InUseEntries {
     /// Each entry and its expiry, by node name. An entry stays if the node loses its data.
     entries: BTreeMap<Arc<str>, (InUseEntry, Duration)>,
 }
 
 impl InUseEntries {
-    pub(super) fn on_read(&mut self, entries: &[InUseEntry], sent: Duration) {
+    pub(in crate::membership) fn on_read(&mut self, entries: &[InUseEntry], sent: Duration) {
         self.entries.retain(|_, (_, expiry)| *expiry > sent);
         for entry in entries {
             self.entries.insert(entry.node.clone(), (entry.clone(), sent + entry.ttl));
@@ -49,7 +49,7 @@ impl MembershipView {
     }
 
     /// Returns whether any node has an entry for `name`.
-    pub(super) fn is_in_use(&self, name: &str) -> bool {
+    pub(in crate::membership) fn is_in_use(&self, name: &str) -> bool {
         (0..self.nodes.len()).any(|node| self.in_use_on(node, name).is_some())
     }
 

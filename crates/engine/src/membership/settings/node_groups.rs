@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use super::{MembershipRecordChange, MembershipView};
 use crate::keyspace::routing_table::{DEFAULT_GROUP, PrefixPlacement, RoutingTable};
+use crate::membership::{MembershipRecordChange, MembershipView};
 use crate::nodes::membership_record::MembershipRecord;
 use crate::quorum::NodeIndex;
 
@@ -111,7 +111,7 @@ impl MembershipView {
     ///
     /// That applies to the default group of a cluster that has lost every routing table. The first
     /// node to rejoin then stores the configured table.
-    pub(super) fn must_restore_table(&self) -> bool {
+    pub(in crate::membership) fn must_restore_table(&self) -> bool {
         if mutant!("lost-table-is-not-restored") {
             return false;
         }
@@ -122,7 +122,7 @@ impl MembershipView {
     ///
     /// That is the case once a quorum has been recovering for longer than any lease lasts. Only
     /// then may the group's names be routed to other groups.
-    pub(super) fn has_no_leases(&self) -> bool {
+    pub(in crate::membership) fn has_no_leases(&self) -> bool {
         self.list_quorum()
             .reached(self.members().filter(|node| self.has_served_quarantine(*node)).count())
     }
@@ -130,7 +130,7 @@ impl MembershipView {
     /// Returns whether a reachable node has been recovering for longer than any lease lasts.
     ///
     /// Every lease that it might have lost has then expired.
-    pub(super) fn has_served_quarantine(&self, node: NodeIndex) -> bool {
+    pub(in crate::membership) fn has_served_quarantine(&self, node: NodeIndex) -> bool {
         let has_lost_data_again =
             self.record(node).is_some_and(|record| self.may_have_lost_data(node, record));
         self.recovery_age_ms(node).is_some_and(|ms| ms >= self.quarantine_ms())
@@ -175,16 +175,16 @@ impl MembershipView {
         Some((node, change))
     }
 
-    pub(super) fn is_of_our_group(&self, record: &MembershipRecord) -> bool {
+    pub(in crate::membership) fn is_of_our_group(&self, record: &MembershipRecord) -> bool {
         record.group == self.cluster.group.name
     }
 
     /// Returns whether `record` has this proxy's group and source of fencing tokens.
-    pub(super) fn is_compatible(&self, record: &MembershipRecord) -> bool {
+    pub(in crate::membership) fn is_compatible(&self, record: &MembershipRecord) -> bool {
         self.is_of_our_group(record) && record.counter == self.cluster.counter
     }
 
-    pub(super) fn wrong_group_message(&self, group: &str) -> String {
+    pub(in crate::membership) fn wrong_group_message(&self, group: &str) -> String {
         format!(
             "unfit: the node belongs to the group {}, but this proxy's configuration lists it in \
              the group {}",

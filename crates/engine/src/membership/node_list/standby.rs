@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use super::{MembershipRecordState, MembershipView};
+use crate::membership::{MembershipRecordState, MembershipView};
 use crate::nodes::membership_record::{IncarnationId, MembershipRecord, RecoveryReason, STANDBY};
 use crate::nodes::reconfiguration::{self, NodeListMatch, is_same};
 use crate::quorum::NodeIndex;
@@ -27,7 +27,7 @@ impl MembershipView {
     ///
     /// That is the case if it is empty, is on standby, or has a membership record of this cluster.
     /// `list` is this cluster's node list.
-    pub(super) fn is_unclaimed(&self, node: NodeIndex, list: &[Arc<str>]) -> bool {
+    pub(in crate::membership) fn is_unclaimed(&self, node: NodeIndex, list: &[Arc<str>]) -> bool {
         match &self.nodes[node].connection().record_state {
             MembershipRecordState::Absent => true,
             MembershipRecordState::Unread | MembershipRecordState::Unreadable => false,
@@ -55,7 +55,11 @@ impl MembershipView {
     ///
     /// That applies if the node was on standby, was removed earlier, has missed more than one
     /// change of the list, or is recovering under another list.
-    pub(super) fn must_join(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
+    pub(in crate::membership) fn must_join(
+        &self,
+        node: NodeIndex,
+        record: &MembershipRecord,
+    ) -> bool {
         if *record.run_id == *STANDBY {
             return true;
         }
@@ -82,7 +86,10 @@ impl MembershipView {
 
     /// Returns the membership record to write to a node that is not in the node list, or `None` if
     /// no write is due.
-    pub(super) fn non_member_record(&self, node: NodeIndex) -> Option<MembershipRecord> {
+    pub(in crate::membership) fn non_member_record(
+        &self,
+        node: NodeIndex,
+    ) -> Option<MembershipRecord> {
         match self.record(node) {
             Some(record) if *record.run_id != *STANDBY => self.removed_node_record(node, record),
             _ if self.may_claim_as_standby(node) => Some(self.standby_record(node)),

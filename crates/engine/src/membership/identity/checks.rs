@@ -8,9 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MembershipView;
-use super::identity::{FollowConditions, IdentityContext, quorum_time, shares_incarnation};
-use super::phase::Phase;
+use super::{FollowConditions, IdentityContext, quorum_time, shares_incarnation};
+use crate::membership::MembershipView;
+use crate::membership::phase::Phase;
 use crate::nodes::cluster_clocks::ALL_NODES_TIMEOUT;
 use crate::nodes::membership_record::{IncarnationId, STANDBY};
 use crate::nodes::node_identity::{

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MembershipView;
-use super::node_lists::NodeList;
+use super::known_lists::NodeList;
+use crate::membership::MembershipView;
 use crate::nodes::membership_record::{MembershipRecord, STANDBY};
 use crate::nodes::reconfiguration::{self, NodeListMatch, is_same};
 use crate::quorum::{NodeIndex, Quorum};
@@ -25,7 +25,7 @@ use crate::quorum::{NodeIndex, Quorum};
 const UNCOMMITTED_FIELD: &str = " uncommitted=1";
 
 /// Returns whether the text of a membership record has [`UNCOMMITTED_FIELD`].
-pub(super) fn is_marked_uncommitted(record: &str) -> bool {
+pub(in crate::membership) fn is_marked_uncommitted(record: &str) -> bool {
     record.split_once(" nodes=").is_some_and(|(fields, _)| fields.contains(UNCOMMITTED_FIELD))
 }
 
@@ -69,7 +69,7 @@ impl MembershipView {
     }
 
     /// Returns whether enough reachable nodes vote to reach `quorum`.
-    pub(super) fn has_voting_quorum(&self, quorum: Quorum) -> bool {
+    pub(in crate::membership) fn has_voting_quorum(&self, quorum: Quorum) -> bool {
         quorum.reached(self.voters_in(quorum).count())
     }
 
@@ -78,17 +78,20 @@ impl MembershipView {
         self.lists.previous().map(|list| list.quorum)
     }
 
-    pub(super) fn list_quorum(&self) -> Quorum {
+    pub(in crate::membership) fn list_quorum(&self) -> Quorum {
         self.lists.current().quorum
     }
 
     /// Returns the configured nodes that are in the current list.
-    pub(super) fn members(&self) -> impl Iterator<Item = NodeIndex> + Clone + use<> {
+    pub(in crate::membership) fn members(&self) -> impl Iterator<Item = NodeIndex> + Clone + use<> {
         self.list_quorum().members()
     }
 
     /// Returns the reachable nodes whose votes count towards `quorum`.
-    pub(super) fn voters_in(&self, quorum: Quorum) -> impl Iterator<Item = NodeIndex> {
+    pub(in crate::membership) fn voters_in(
+        &self,
+        quorum: Quorum,
+    ) -> impl Iterator<Item = NodeIndex> {
         quorum
             .members()
             .filter(move |node| self.nodes[*node].is_reachable() && self.votes_in(*node, quorum))
@@ -99,7 +102,7 @@ impl MembershipView {
         self.vote(node).is_some_and(|proof| proof.names.is_for(quorum))
     }
 
-    pub(super) fn record(&self, node: NodeIndex) -> Option<&MembershipRecord> {
+    pub(in crate::membership) fn record(&self, node: NodeIndex) -> Option<&MembershipRecord> {
         self.nodes[node].record()
     }
 
@@ -112,11 +115,13 @@ impl MembershipView {
 
     /// Returns the membership records that match this proxy's group and source of fencing tokens,
     /// except those of standby nodes.
-    pub(super) fn records(&self) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> + Clone {
+    pub(in crate::membership) fn records(
+        &self,
+    ) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> + Clone {
         self.compatible_records().filter(|(_, record)| *record.run_id != *STANDBY)
     }
 
-    pub(super) fn last_reply(&self) -> Duration {
+    pub(in crate::membership) fn last_reply(&self) -> Duration {
         self.nodes.iter().map(|known| known.last_reply_at()).max().unwrap_or_default()
     }
 
@@ -156,7 +161,7 @@ impl MembershipView {
     ///
     /// A list that a quorum stores is the latest one, unless one of its nodes shows that the next
     /// change has begun. Without such a list, the most recent change decides.
-    pub(super) fn stored_list(&self) -> Option<&[Arc<str>]> {
+    pub(in crate::membership) fn stored_list(&self) -> Option<&[Arc<str>]> {
         let lists = self.compatible_records().map(|(_, record)| &record.nodes[..]);
         let best = lists.max_by_key(|names| self.rank_list(names))?;
 
@@ -197,7 +202,7 @@ impl MembershipView {
 
     /// Updates the current and the previous list from the records. Returns whether the current list
     /// has changed.
-    pub(super) fn choose_lists(&mut self) -> bool {
+    pub(in crate::membership) fn choose_lists(&mut self) -> bool {
         let mut stored = self.stored_list().map(<[_]>::to_vec);
         if mutant!("configured-list-decides") {
             stored = None;
@@ -252,7 +257,11 @@ impl MembershipView {
 
     /// Returns whether the node has stopped voting for its previous list since its clock showed
     /// `earlier_ms`.
-    pub(super) fn has_left_previous_list_since(&self, node: NodeIndex, earlier_ms: u64) -> bool {
+    pub(in crate::membership) fn has_left_previous_list_since(
+        &self,
+        node: NodeIndex,
+        earlier_ms: u64,
+    ) -> bool {
         let Some(record) = self.record(node).filter(|record| !record.before.is_empty()) else {
             return false;
         };
@@ -345,7 +354,11 @@ impl MembershipView {
     ///
     /// The field shows that a change from an even-sized node list has not taken effect yet. The
     /// other half of that list might store a competing change.
-    pub(super) fn needs_uncommitted_field(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
+    pub(in crate::membership) fn needs_uncommitted_field(
+        &self,
+        node: NodeIndex,
+        new: &MembershipRecord,
+    ) -> bool {
         let is_changed = self.record(node).is_none_or(|record| !is_same(&record.nodes, &new.nodes));
         let is_committed = self.lists.is_committed() && is_same(self.lists.names(), &new.nodes);
 
@@ -364,7 +377,11 @@ impl MembershipView {
 
     /// Serializes `new` as the membership record of `node`, adding the key prefixes and the
     /// settings that an operator has set.
-    pub(super) fn record_text(&self, node: NodeIndex, new: &MembershipRecord) -> Arc<str> {
+    pub(in crate::membership) fn record_text(
+        &self,
+        node: NodeIndex,
+        new: &MembershipRecord,
+    ) -> Arc<str> {
         let uncommitted =
             if self.needs_uncommitted_field(node, new) { UNCOMMITTED_FIELD } else { "" };
         let fields = format!("{uncommitted}{} nodes=", self.prefixes.to_field());
@@ -373,7 +390,7 @@ impl MembershipView {
 
     /// Returns whether the current node list may grant locks: it is the cluster's first list, or
     /// the change to it has taken effect.
-    pub(super) fn is_list_committed(&self) -> bool {
+    pub(in crate::membership) fn is_list_committed(&self) -> bool {
         if mutant!("any-list-is-accepted") {
             return true;
         }
@@ -386,7 +403,7 @@ impl MembershipView {
 
     /// Returns whether this proxy has enough node addresses to reach a quorum, in the current node
     /// list or the previous one.
-    pub(super) fn has_enough_addresses(&self) -> bool {
+    pub(in crate::membership) fn has_enough_addresses(&self) -> bool {
         self.list_quorum().reached(self.members().count()) || self.lists.previous().is_some()
     }
 }

@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MembershipView;
+use crate::membership::MembershipView;
 use crate::nodes::reconfiguration::{self, is_same};
 use crate::quorum::{NodeIndex, Quorum};
 
 /// The reason why no node can be added to or removed from the node list now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ListChangeBlocker {
+pub(in crate::membership) enum ListChangeBlocker {
     /// The stored node list needs no change.
     NoTarget,
     /// Another running proxy might still be configured with the stored node list.
@@ -34,21 +34,21 @@ impl MembershipView {
     /// one.
     ///
     /// The replacement waits until no other proxy uses `stored`.
-    pub(super) fn wants_configured_list(&self, stored: &[Arc<str>]) -> bool {
+    pub(in crate::membership) fn wants_configured_list(&self, stored: &[Arc<str>]) -> bool {
         self.settings.pins().nodes.is_none()
             && reconfiguration::difference(&self.cluster.nodes, stored).len() == 1
     }
 
-    pub(super) fn index_of(&self, name: &str) -> Option<NodeIndex> {
+    pub(in crate::membership) fn index_of(&self, name: &str) -> Option<NodeIndex> {
         self.cluster.nodes.iter().position(|configured| **configured == *name)
     }
 
-    pub(super) fn is_reachable(&self, name: &str) -> bool {
+    pub(in crate::membership) fn is_reachable(&self, name: &str) -> bool {
         self.index_of(name).is_some_and(|node| self.nodes[node].is_reachable())
     }
 
     /// Returns whether the node has joined the cluster and has lost no data since.
-    pub(super) fn is_intact(&self, node: NodeIndex) -> bool {
+    pub(in crate::membership) fn is_intact(&self, node: NodeIndex) -> bool {
         self.record(node).is_some_and(|record| {
             record.joining.is_none()
                 && record.id >= self.incarnations.latest(node)
@@ -57,7 +57,7 @@ impl MembershipView {
     }
 
     /// Returns `stored` with the next node added or removed, or the reason why that must wait.
-    pub(super) fn due_list_change(
+    pub(in crate::membership) fn due_list_change(
         &self,
         stored: &[Arc<str>],
     ) -> Result<Vec<Arc<str>>, ListChangeBlocker> {
@@ -100,7 +100,7 @@ impl MembershipView {
     }
 
     /// Returns `list` after one step towards `target`, or `None` if they are the same.
-    pub(super) fn next_list(
+    pub(in crate::membership) fn next_list(
         &self,
         list: &[Arc<str>],
         target: &[Arc<str>],
@@ -167,7 +167,7 @@ impl MembershipView {
 
     /// Returns whether the named node is reachable and does not belong to another cluster. `stored`
     /// is this cluster's node list.
-    pub(super) fn can_be_added(&self, name: &str, stored: &[Arc<str>]) -> bool {
+    pub(in crate::membership) fn can_be_added(&self, name: &str, stored: &[Arc<str>]) -> bool {
         self.index_of(name)
             .is_some_and(|node| self.nodes[node].is_reachable() && self.is_unclaimed(node, stored))
     }

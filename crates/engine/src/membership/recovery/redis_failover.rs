@@ -10,14 +10,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MembershipView;
+use crate::membership::MembershipView;
 use crate::quorum::NodeIndex;
 
 /// The longest time between two probes that still guarantees that a failover is detected.
 ///
 /// After a longer gap, any change of the replication ID is treated as a failover. A shorter
 /// `repl-backlog-ttl` lowers this limit.
-pub(super) const MAX_PROBE_GAP: Duration = Duration::from_secs(30);
+pub(in crate::membership) const MAX_PROBE_GAP: Duration = Duration::from_secs(30);
 
 /// The `repl-backlog-ttl` that is assumed for a server that does not report it.
 const ASSUMED_BACKLOG_TTL: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ pub struct ReplicationInfo {
 
 /// The replication IDs that a proxy has seen for one server process.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ReplicationHistory {
+pub(in crate::membership) struct ReplicationHistory {
     current: ReplicationInfo,
     /// The server's previous replication ID, if the server kept its data when the ID changed.
     continues: Option<Arc<str>>,
@@ -47,7 +47,7 @@ pub(super) struct ReplicationHistory {
 }
 
 impl ReplicationHistory {
-    pub(super) fn on_probe(
+    pub(in crate::membership) fn on_probe(
         &mut self,
         replication: ReplicationInfo,
         now: Duration,
@@ -64,15 +64,15 @@ impl ReplicationHistory {
         self.awaits_probe = false;
     }
 
-    pub(super) fn require_probe(&mut self) {
+    pub(in crate::membership) fn require_probe(&mut self) {
         self.awaits_probe = true;
     }
 
-    pub(super) fn awaits_probe(&self) -> bool {
+    pub(in crate::membership) fn awaits_probe(&self) -> bool {
         self.awaits_probe
     }
 
-    pub(super) fn current(&self) -> &ReplicationInfo {
+    pub(in crate::membership) fn current(&self) -> &ReplicationInfo {
         &self.current
     }
 
@@ -80,7 +80,7 @@ impl ReplicationHistory {
     /// `replid`.
     ///
     /// An empty ID, as in a membership record of format 1, always matches.
-    pub(super) fn includes(&self, replid: &str) -> bool {
+    pub(in crate::membership) fn includes(&self, replid: &str) -> bool {
         replid.is_empty()
             || *self.current.replid == *replid
             || self.continues.as_deref() == Some(replid)
