@@ -96,7 +96,7 @@ fn modules_use_only_their_allowed_dependencies() {
                 .find(|(name, _)| *name == module)
                 .unwrap_or_else(|| panic!("no rule for {module}"));
             let code = code(&file)
-                .replace("pub use crate::compat::aliases", "")
+                .replace("pub use crate::compat::", "")
                 .replace("crate::compat::log_targets", "");
             for used in imported_names(&code, "crate::").into_iter().filter(|used| *used != module)
             {
@@ -177,7 +177,8 @@ fn sibling_modules_have_no_import_cycle() {
     let all = library();
     let mut rounds = 0;
     // The test above covers the top level of these crates, whose aliases form cycles with `compat`.
-    let with_aliases = ["src/lib.rs", "crates/api/src/lib.rs"].map(|file| root().join(file));
+    let with_aliases = ["src/lib.rs", "crates/api/src/lib.rs", "crates/cluster/src/lib.rs"]
+        .map(|file| root().join(file));
     let is_parent = |file: &&PathBuf| {
         file.ends_with("mod.rs") || (file.ends_with("lib.rs") && !with_aliases.contains(file))
     };

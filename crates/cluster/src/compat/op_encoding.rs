@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use redlockd_engine::recovery::resync_writes::ResyncOp;
 
+use crate::node::operation::{HOLDER_CURSOR, Operation};
 use crate::node::reserved_keys::{BALLOT_KEY, HOLD_INDEX_KEY, IDENTITY_KEY, TOMBSTONE_KEY};
-use crate::node::typed_operation::{HOLDER_CURSOR, Operation};
 use crate::node::{Key, Op};
 
 /// The marker prefix that makes an [`Op::Teach`] run `holds.lua`.

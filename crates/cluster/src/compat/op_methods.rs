@@ -1,7 +1,6 @@
 //! The released methods that take or return an [`Op`]. They convert it, and call the method for
 //! [`Operation`].
 
-use std::collections::BTreeSet;
 use std::slice;
 use std::sync::Arc;
 
@@ -11,17 +10,24 @@ use redlockd_engine::membership::VoteStatus;
 use tokio::time::Instant;
 
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::{LuaScriptOperation, ScriptArg, ScriptStep};
 use crate::node::membership::VoteEligibility;
-use crate::node::operation_queue::{
-    OperationQueue, QueueEntry, QueuePermit, QueuedOp, ReplyHandler,
-};
+use crate::node::operation_queue::{OperationQueue, QueueEntry, QueuePermit, ReplyHandler};
 use crate::node::pipeline::{CommandTransport, PipelinePlanner};
 use crate::node::write_probe::WriteProbe;
 use crate::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, NodeTimestamp, Op,
     Operation, ReleaseNotification,
 };
+
+/// An operation that is queued or in flight, with its reply handler.
+pub struct QueuedOp {
+    /// The operation.
+    pub op: Arc<Op>,
+    /// The handler that receives the node's reply.
+    pub reply_to: Arc<dyn ReplyHandler>,
+    posted_at: Instant,
+    permit: QueuePermit,
+}
 
 impl Op {
     /// Builds the operation that releases an exclusive or shared lease.
@@ -273,44 +279,5 @@ impl WriteProbe {
     /// Returns a test write if one is due. If `periodic` is set, healthy servers are tested too.
     pub fn due(&self, now: Instant, periodic: bool, secret: impl FnOnce() -> u128) -> Option<Op> {
         self.due_operation(now, periodic, secret).as_ref().map(Op::from)
-    }
-}
-
-impl<'a> LuaScriptOperation<'a> {
-    pub(crate) fn op(self) -> &'a Op {
-        let (Self::Run(op) | Self::Tell(op)) = self;
-        op
-    }
-
-    /// Calls `run` with the converted `requests`.
-    pub(crate) fn with_steps<T>(requests: &[Self], run: impl FnOnce(&[ScriptStep<'_>]) -> T) -> T {
-        let operations: Vec<Operation> = requests.iter().map(|it| it.op().into()).collect();
-        let steps = requests.iter().zip(&operations).map(|(request, operation)| match request {
-            Self::Run(_) => ScriptStep::Run(operation),
-            Self::Tell(_) => ScriptStep::PublishGrant(operation),
-        });
-        run(&Vec::from_iter(steps))
-    }
-}
-
-impl<'a> ScriptArg<'a> {
-    /// Replaces each string in `args` with the equal one in `texts`.
-    ///
-    /// The released encoders return arguments that borrow from the caller's `Op`, and so outlive
-    /// the converted operation.
-    pub(crate) fn borrow_from(
-        texts: impl IntoIterator<Item = &'a str>,
-        args: &[ScriptArg<'_>],
-    ) -> Vec<Self> {
-        // The encoder supplies these two for an absent value and an unset flag.
-        let texts: BTreeSet<&str> = texts.into_iter().chain(["", "0"]).collect();
-        let borrowed = args.iter().map(|arg| match *arg {
-            ScriptArg::Text(text) => {
-                Self::Text(texts.get(text).expect("`Op::texts` lists every string argument"))
-            }
-            ScriptArg::Number(number) => Self::Number(number),
-            ScriptArg::Channel(channel) => Self::Channel(channel),
-        });
-        borrowed.collect()
     }
 }

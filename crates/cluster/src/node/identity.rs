@@ -12,8 +12,8 @@ use redlockd_engine::nodes::node_identity::{
 };
 use redlockd_engine::voting::reply::Reply;
 
+use super::operation::pack;
 use super::reserved_keys::IDENTITY_KEY;
-use super::typed_operation::pack;
 use super::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Operation};
 
 /// Builds the operation that applies `update` and reads the identity.

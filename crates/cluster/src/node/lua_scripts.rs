@@ -9,11 +9,14 @@ use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::recovery::resync_writes::ResyncOp;
 
-use super::{Op, Operation, channel_number};
+use super::{Operation, channel_number};
 
+pub(crate) use super::operation::CopyPrecondition;
+pub use super::operation::pack;
 pub use super::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
-pub(crate) use super::typed_operation::CopyPrecondition;
-pub use super::typed_operation::pack;
+pub use crate::compat::script_encoding::{
+    LuaScriptOperation, encode, encode_releases, keys, sender,
+};
 
 /// A Lua script with its SHA-1 hash.
 #[derive(Clone, Debug)]
@@ -107,7 +110,7 @@ impl<'a> ScriptStep<'a> {
         }
     }
 
-    fn opcode(self) -> &'static str {
+    pub(crate) fn opcode(self) -> &'static str {
         match self {
             Self::Run(op) => opcode(op),
             Self::PublishGrant(_) => "E",
@@ -145,7 +148,7 @@ pub enum ScriptArg<'a> {
 ///
 /// It starts with the server's expected `run_id` and the `is_lock_node` flag. Each sequence of
 /// operations of one type then adds its opcode, its length, and the arguments of each operation.
-pub(super) fn batch_args<'a>(
+pub(crate) fn batch_args<'a>(
     run_id: &'a str,
     is_lock_node: bool,
     requests: &[ScriptStep<'a>],
@@ -438,7 +441,7 @@ impl<'a> WaiterWakeupMessage<'a> {
 ///
 /// Releases that do not notify waiters must come first in `releases`. If `channels` is set, the
 /// pub/sub channels of the other releases are appended.
-pub(super) fn fast_release_args<'a>(
+pub(crate) fn fast_release_args<'a>(
     releases: &[&'a Operation],
     channels: bool,
 ) -> Vec<ScriptArg<'a>> {
@@ -471,60 +474,10 @@ pub(super) fn notifying_proxy(op: &Operation) -> Option<&str> {
     }
 }
 
-// The released forms of the items above. The proxy does not use them.
-
-/// One step of the Lua batch script: run an operation, or only publish its lock event.
-#[derive(Clone, Copy, Debug)]
-pub enum LuaScriptOperation<'a> {
-    /// Runs the operation on the node.
-    Run(&'a Op),
-    /// Publishes a "lock granted" event for an acquire that has already run as a plain Redis `SET`.
-    Tell(&'a Op),
-}
-
-/// Returns the `KEYS` for the Lua script that runs a batch of operations.
-pub fn keys<'a>(requests: &'a [LuaScriptOperation<'a>]) -> impl Iterator<Item = &'a str> + Clone {
-    HEAD_KEYS.into_iter().chain(requests.iter().map(|request| &**request.op().key()))
-}
-
-/// Encodes the `ARGV` for the Lua script that runs a batch of operations.
-pub fn encode<'a>(
-    run_id: &'a str,
-    is_lock_node: bool,
-    requests: &[LuaScriptOperation<'a>],
-) -> Vec<ScriptArg<'a>> {
-    LuaScriptOperation::with_steps(requests, |steps| {
-        let mut texts = vec![run_id];
-        for (request, step) in requests.iter().zip(steps) {
-            texts.push(step.opcode());
-            texts.extend(request.op().texts());
-        }
-        ScriptArg::borrow_from(texts, &batch_args(run_id, is_lock_node, steps))
-    })
-}
-
-/// Encodes the `ARGV` for `fast_release.lua`. Releases that do not notify waiters must come first.
-///
-/// If `channels` is set, the pub/sub channels of the other releases are appended.
-pub fn encode_releases<'a>(releases: &[&'a Op], channels: bool) -> Vec<ScriptArg<'a>> {
-    let operations = Op::to_batch(releases);
-    let args = fast_release_args(&Vec::from_iter(&operations), channels);
-    ScriptArg::borrow_from(releases.iter().flat_map(|op| op.texts()), &args)
-}
-
-/// Returns the ID of the proxy that sent the lock release `op`.
-///
-/// Returns `None` unless `op` is a release that notifies waiters at other proxies.
-pub fn sender(op: &Op) -> Option<&str> {
-    match op {
-        Op::Release { wake: Some(wake), .. } => Some(&wake.sender),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::Op;
 
     /// Older proxies share the nodes' script cache and data, so these arguments are fixed.
     #[test]

@@ -56,7 +56,6 @@ mod stream;
 pub mod subscription;
 pub mod tcp_connect;
 pub mod time_and_random;
-pub(crate) mod typed_operation;
 pub mod write_probe;
 
 #[doc(hidden)]
@@ -65,9 +64,11 @@ pub use discovered_primary::{DiscoveredPrimary, HashSlotProblem};
 pub use gateway_slot::claimed_slot;
 #[doc(hidden)]
 pub use open_error::OpenError;
-pub use operation::{Key, Op, ReleaseNotification};
 #[doc(hidden)]
-pub use typed_operation::Operation;
+pub use operation::Operation;
+pub use operation::{Key, ReleaseNotification};
+
+pub use crate::compat::op::Op;
 
 /// The number of network round trips to a Redis node that one batch of operations may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

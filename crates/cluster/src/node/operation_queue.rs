@@ -21,6 +21,8 @@ use super::late_replies::LateReplyPolicy;
 use super::pipeline::is_plain_set;
 use super::{Op, Operation, ReplyMetadata};
 
+pub use crate::compat::op_methods::QueuedOp;
+
 /// The maximum number of lease releases queued for an unreachable node.
 ///
 /// This bounds memory during an outage, and the keys of dropped releases expire anyway. Cleanups of
@@ -127,16 +129,6 @@ pub struct QueuePermit {
 }
 
 /// An operation that is queued or in flight, with its reply handler.
-pub struct QueuedOp {
-    /// The operation.
-    pub op: Arc<Op>,
-    /// The handler that receives the node's reply.
-    pub reply_to: Arc<dyn ReplyHandler>,
-    pub(crate) posted_at: Instant,
-    pub(crate) permit: QueuePermit,
-}
-
-/// The proxy's own form of the released [`QueuedOp`].
 #[doc(hidden)]
 pub struct QueueEntry {
     /// The operation, shared by all nodes that it is sent to.

@@ -7,12 +7,14 @@ use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::resync_guard;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
 
-use super::lua_scripts::{LuaScriptOperation, RespValue, ScriptStep, notifying_proxy};
-use super::{BatchReplies, NodeTimestamp, Op, Operation};
+use super::lua_scripts::{RespValue, ScriptStep, notifying_proxy};
+use super::{BatchReplies, NodeTimestamp, Operation};
+
+pub use crate::compat::script_encoding::{decode, decode_free};
 
 /// Decodes the reply of the Lua script that runs a batch of operations into one reply per
 /// operation. Fails if the reply is malformed.
-pub(super) fn decode_batch(
+pub(crate) fn decode_batch(
     asked: &[ScriptStep<'_>],
     reply: Vec<RespValue>,
 ) -> Result<BatchReplies, Arc<str>> {
@@ -59,7 +61,7 @@ pub fn time(words: &mut impl Iterator<Item = RespValue>) -> Option<NodeTimestamp
 }
 
 /// Decodes the reply of `fast_release.lua` into one reply per release.
-pub(super) fn decode_fast_release(
+pub(crate) fn decode_fast_release(
     releases: &[&Operation],
     reply: RespValue,
 ) -> Result<Vec<Reply>, Arc<str>> {
@@ -350,21 +352,6 @@ pub fn server_error(what: String) -> Reply {
         kind: NodeErrorKind::ServerError(text::visible(&what).into()),
         may_have_landed: true,
     })
-}
-
-// The released forms of the decoders. The proxy does not use them.
-
-/// Decodes the reply of the batch script into one reply per operation. Fails if it is malformed.
-pub fn decode(
-    asked: &[LuaScriptOperation<'_>],
-    reply: Vec<RespValue>,
-) -> Result<BatchReplies, Arc<str>> {
-    LuaScriptOperation::with_steps(asked, |steps| decode_batch(steps, reply))
-}
-
-/// Decodes the reply of `fast_release.lua` into one reply per release.
-pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc<str>> {
-    decode_fast_release(&Vec::from_iter(&Op::to_batch(releases)), reply)
 }
 
 #[cfg(test)]

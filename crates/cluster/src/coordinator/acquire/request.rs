@@ -17,11 +17,9 @@ use crate::coordinator::{NoQuorum, NodeDiagnostic};
 use crate::hash::sha256_of_parts;
 use crate::trace::Trace;
 
-mod released;
-
 #[doc(hidden)]
-pub use released::AcquireFailure::Circle as Deadlock;
-pub use released::{AcquireFailure, AcquireSpec};
+pub use crate::compat::acquire::AcquireFailure::Circle as Deadlock;
+pub use crate::compat::acquire::{AcquireFailure, AcquireSpec};
 
 /// Which node group an acquire targets while its lock is migrating between two groups.
 ///

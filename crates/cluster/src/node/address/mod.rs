@@ -1,9 +1,8 @@
 //! Parses Redis URLs into a location, a database number and credentials.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use redlock_types::text;
 use rustls::ClientConfig;
@@ -13,13 +12,12 @@ use crate::tls::unverified::skip_verification;
 
 mod mistakes;
 mod options;
-mod released;
 #[doc(hidden)]
 pub mod topology;
 
+pub use crate::compat::address::RedisAddress;
 #[doc(hidden)]
 pub use options::UrlOptions;
-pub use released::RedisAddress;
 use topology::Topology;
 
 /// The size limit of a password file. A larger file is assumed to be the wrong file.

@@ -1,4 +1,4 @@
-//! The request and failure types of the released API. The `compat` module converts them.
+//! The request and failure types of the released API. `acquire_encoding` converts them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use redlockd_engine::waiting::deadlock::DeadlockCycle;
 use redlockd_engine::waiting::wait_queue::QueueFull;
 use tokio::time::Instant;
 
-use super::{CallerInfo, GroupMigrationRole, QueuePosition};
+use crate::coordinator::acquire::request::{CallerInfo, GroupMigrationRole, QueuePosition};
 use crate::coordinator::{NoQuorum, NodeDiagnostic};
 use crate::trace::Trace;
 

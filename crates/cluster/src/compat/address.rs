@@ -1,6 +1,6 @@
-//! The address type of the released API. The `compat` module converts it.
+//! The address type of the released API. `address_encoding` converts it.
 
-use super::{Password, Transport};
+use crate::node::address::{Password, Transport};
 
 /// The endpoint, database and credentials of one configured Redis server.
 #[derive(Clone, PartialEq, Eq)]
