@@ -1,7 +1,7 @@
 -- Runs a batch of operations on one node in a single call.
 --
 -- The batch script joins portability.lua, listeners.lua, this file, the operation files and
--- batch_end.lua (see `node/lua_scripts.rs`). It handles everything that neither fast_release.lua
+-- batch_end.lua (see `node/wire/scripts.rs`). It handles everything that neither fast_release.lua
 -- nor a plain SET does. Each operation file adds its functions to `operations` and their argument
 -- counts to `arity`, under the operation's letter.
 --

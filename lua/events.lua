@@ -34,7 +34,7 @@ end
 function publish_event(event, key, value, ms)
   if listeners() == 0 then return end
   local label = string.match(value, ';(.*)$') or ''
-  -- `node/database_events.rs` replaces this number.
+  -- `node/wire/database_events.rs` replaces this number.
   local database = 0
   local ttl = '+' .. string.rep('0', database) .. ms
   try('PUBLISH', 'redlockd:watch:' .. channel(key), table.concat({event, lease_id(value), ttl, label, key}, '\n'))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use redlockd_cluster::node::address::{Password, ServerAddress};
-use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::connect::redis::RedisNode;
 use tokio::time::timeout;
 
 use crate::config::Config;

@@ -30,8 +30,14 @@ pub(crate) const MOVED_TARGETS: &[(&str, &[&str])] = &[
     ("redlockd_cluster::coordinator::release_notifications", &["redlockd::coordinator::wake"]),
     ("redlockd_cluster::groups::migration_driver", &["redlockd::groups::moves"]),
     ("redlockd_cluster::groups::prefix_migration", &["redlockd::groups::moves"]),
-    ("redlockd_cluster::node::accepted_passwords", &["redlockd_cluster::node::socket"]),
-    ("redlockd_cluster::node::data_loss_detection", &["redlockd::node::monitor"]),
+    (
+        "redlockd_cluster::node::connect::accepted_passwords",
+        &["redlockd_cluster::node::accepted_passwords", "redlockd_cluster::node::socket"],
+    ),
+    (
+        "redlockd_cluster::node::pipeline::data_loss_detection",
+        &["redlockd_cluster::node::data_loss_detection", "redlockd::node::monitor"],
+    ),
     ("redlockd_cluster::tls::nodes", &["redlockd::tls::nodes"]),
     ("redlockd_cluster::tls::server", &["redlockd::tls::server"]),
     ("redlockd_server::admin", &["redlockd::server::admin", "redlockd::admin"]),

@@ -112,6 +112,19 @@ mod tests {
     }
 
     #[test]
+    fn filters_on_the_modules_of_node_keep_matching() {
+        for (former, current) in [
+            ("accepted_passwords", "connect::accepted_passwords"),
+            ("socket", "connect::accepted_passwords"),
+            ("data_loss_detection", "pipeline::data_loss_detection"),
+        ] {
+            let filter = format!("redlockd_cluster=info,redlockd_cluster::node::{former}=off");
+            let target = format!("redlockd_cluster::node::{current}");
+            assert_eq!(most_verbose(&filter, &target), None, "{filter}");
+        }
+    }
+
+    #[test]
     fn filters_on_current_paths_take_precedence() {
         assert_eq!(
             most_verbose("redlockd::coordinator::seating=off,redlockd_cluster=info", RECOVERY),

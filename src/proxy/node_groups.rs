@@ -14,10 +14,10 @@ use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCou
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, WorkerConnections};
 use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
 use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::discovery::SharedMemberList;
+use redlockd_cluster::node::connect::discovery::SharedMemberList;
+use redlockd_cluster::node::connect::redis::RedisNode;
 use redlockd_cluster::node::link::{LinkConfig, LinkObserver, NodeLink};
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
-use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::tls::TlsError;
 use redlockd_cluster::tls::nodes::NodeTls;

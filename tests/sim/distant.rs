@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlockd_cluster::node::lua_scripts::COUNTERS_KEY;
+use redlockd_cluster::node::reserved_keys::COUNTERS_KEY;
 use redlockd_engine::membership::FencingCounterKind;
 
 use crate::scripted::{LONG_TTL_MS, SIZE, ScenarioDriver, ScriptedScenario, boxed};

@@ -3,7 +3,7 @@
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::node::Operation;
-use redlockd_cluster::node::lua_scripts::RespValue;
+use redlockd_cluster::node::wire::resp::RespValue;
 use tokio::task::JoinHandle;
 
 use crate::holds::{HOLD, TTL_MS};

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt as _;
-use redlockd_cluster::node::lua_scripts::Scripts;
 use redlockd_cluster::node::pipeline::{CommandTransport, PipelinePlanner};
-use redlockd_cluster::node::resp::{self, RespReply};
+use redlockd_cluster::node::wire::resp::{self, RespReply};
+use redlockd_cluster::node::wire::scripts::Scripts;
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, ConnectionError, Key, Operation, ReleaseNotification,
 };

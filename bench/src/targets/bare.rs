@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::lua_scripts::MAX_BATCH;
-use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::connect::redis::RedisNode;
+use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_cluster::node::{
     BatchRoundTripLimit, Connection, Key, Node, Operation, ReleaseNotification, ServerInfo,
 };

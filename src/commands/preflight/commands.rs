@@ -1,6 +1,6 @@
 //! Tests whether a Redis server runs the commands that the proxy needs, on short-lived keys.
 
-use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
+use redlockd_cluster::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Operation,

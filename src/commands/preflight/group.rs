@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use redlockd_api::stored_settings::{differences, policy_difference};
-use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::connect::redis::RedisNode;
 use redlockd_cluster::node::{ConnectionFailure, DiscoveredPrimary, HashSlotProblem};
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::membership::preflight::{

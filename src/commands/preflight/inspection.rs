@@ -4,10 +4,10 @@ use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::FutureExt;
-use redlockd_cluster::node::identity::ConnectedServer;
-use redlockd_cluster::node::lua_scripts::LockEvent;
-use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::connect::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
+use redlockd_cluster::node::wire::identity::ConnectedServer;
+use redlockd_cluster::node::wire::pubsub_messages::LockEvent;
 use redlockd_cluster::node::{
     BatchReplies, Connection, ConnectionError, DiscoveredPrimary, Key, Node, OpenError, Operation,
     PubSubChannel, ReleaseNotification, ServerInfo, channel_number,

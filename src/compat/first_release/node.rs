@@ -4,7 +4,7 @@
 pub(crate) mod root {
     /// A backward-compatible alias for the module that is now `node::subscription`.
     pub mod ear {
-        pub use redlockd_cluster::node::subscription::{
+        pub use redlockd_cluster::node::link::subscription::{
             MessageHandler as Hearing, Subscription as Ear, SubscriptionTimeouts as EarTiming,
         };
     }
@@ -31,13 +31,14 @@ pub(crate) mod root {
 
 /// Backward-compatible aliases for renamed items of `node::mailbox`.
 pub(crate) mod mailbox {
-    pub use redlockd_cluster::node::operation_queue::DiscardReplyHandler as Nobody;
+    pub use redlockd_cluster::node::link::operation_queue::DiscardReplyHandler as Nobody;
 }
 
 /// Backward-compatible aliases for items of `node::script` that were moved or renamed.
 pub(crate) mod script {
-    pub use redlockd_cluster::node::lua_scripts::{
+    pub use redlockd_cluster::node::reserved_keys::{
         BLOCK_KEY as CEILING_KEY, RECORD_KEY as MARKER_KEY,
     };
-    pub use redlockd_cluster::node::script_replies::{decode, decode_free, server_error, time};
+    pub use redlockd_cluster::node::script_replies::{decode, decode_free};
+    pub use redlockd_cluster::node::wire::script_replies::{server_error, time};
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use redlockd_cluster::node::address::RedisAddress;
-use redlockd_cluster::node::lua_scripts::Scripts;
+use redlockd_cluster::node::connect::socket::RedisConnection;
 use redlockd_cluster::node::pipeline::CommandTransport;
-use redlockd_cluster::node::resp::RespReply;
-use redlockd_cluster::node::socket::RedisConnection;
+use redlockd_cluster::node::wire::resp::RespReply;
+use redlockd_cluster::node::wire::scripts::Scripts;
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo,
 };

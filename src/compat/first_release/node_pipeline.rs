@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::lua_scripts::Scripts;
 pub use redlockd_cluster::node::pipeline::CommandTransport as Wire;
 use redlockd_cluster::node::pipeline::PipelinePlanner;
+use redlockd_cluster::node::wire::scripts::Scripts;
 use redlockd_cluster::node::{BatchReplies, BatchRoundTripLimit, ConnectionError, Op};
 
 /// A deprecated wrapper that translates lock operations into Redis commands for one node

@@ -4,7 +4,7 @@
 #![no_main]
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
-use redlockd_cluster::node::lua_scripts::{LockEvent, WaiterWakeupMessage};
+use redlockd_cluster::node::wire::pubsub_messages::{LockEvent, WaiterWakeupMessage};
 use redlockd_engine::fencing::{TokenBlockEnd, next_block};
 use redlockd_engine::keyspace::routing_table::{MigrationPhase, MigrationTransition, RoutingTable};
 use redlockd_engine::lease::metadata::LeaseMetadata;

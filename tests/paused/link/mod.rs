@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use redlockd_cluster::node::link::operation_queue::{OperationQueue, Reachability, ReplyHandler};
 use redlockd_cluster::node::link::{LinkConfig, LinkObserver, NodeLink, STALL_GRACE};
-use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
-use redlockd_cluster::node::operation_queue::{OperationQueue, Reachability, ReplyHandler};
+use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Operation,
     PubSubConnection, ReleaseNotification, ReplyMetadata, ServerInfo, ServerSettings,

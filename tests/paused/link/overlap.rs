@@ -1,6 +1,6 @@
 //! Tests of batches that overlap on the connection to a distant server.
 
-use redlockd_cluster::node::lua_scripts::RECORD_KEY;
+use redlockd_cluster::node::reserved_keys::RECORD_KEY;
 use redlockd_engine::membership::MembershipRecordChange;
 
 use super::*;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::{Operation, lua_scripts};
+use redlockd_cluster::node::Operation;
+use redlockd_cluster::node::operation::pack;
 use redlockd_engine::voting::reply::Reply;
 
 use super::*;
@@ -27,9 +28,7 @@ fn write_metadata(line: &str, before: Option<&str>) -> Operation {
 
 async fn read(node: &mut NodeUnderTest, keys: &[&str]) -> Vec<String> {
     let keys: Vec<Arc<str>> = keys.iter().map(|key| Arc::from(*key)).collect();
-    let reply = node
-        .one(Operation::ReadNotes { key: keys[0].clone(), keys: lua_scripts::pack(&keys) })
-        .await;
+    let reply = node.one(Operation::ReadNotes { key: keys[0].clone(), keys: pack(&keys) }).await;
     let Reply::Notes(notes) = reply else { panic!("{reply:?}") };
 
     notes
@@ -59,7 +58,7 @@ async fn queue_reports_are_listed_until_they_expire() {
         };
         node.one(short_lived).await;
         let key: Arc<str> = "w:2".into();
-        let read_report = Operation::ReadNotes { keys: lua_scripts::pack([&key]), key };
+        let read_report = Operation::ReadNotes { keys: pack([&key]), key };
         node.until(read_report, &Reply::Notes(vec![("".into(), 0)])).await;
 
         node.one(write_report("w:3", "y")).await;

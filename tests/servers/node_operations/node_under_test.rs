@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
-use redlockd_cluster::node::lua_scripts::RespValue;
 use redlockd_cluster::node::pipeline::PipelinePlanner;
+use redlockd_cluster::node::wire::resp::RespValue;
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Operation,
     PubSubChannel, PubSubConnection, ServerInfo,

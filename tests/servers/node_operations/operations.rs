@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::lua_scripts::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
-use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::connect::redis::RedisNode;
+use redlockd_cluster::node::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
 use redlockd_cluster::node::{Node, NodeTimestamp, ReleaseNotification};
 use redlockd_engine::lease::LeaseId;
 use redlockd_engine::membership::MembershipRecordChange;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use redlockd_cluster::node::lua_scripts::MAX_BATCH;
+use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_engine::voting::reply::Reply;
 
 use super::node_under_test::{ServerControl, StoredKey};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use redlockd_cluster::node::NodeTimestamp;
 use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::lua_scripts::RespValue;
-use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::connect::redis::RedisNode;
+use redlockd_cluster::node::wire::resp::RespValue;
 
 use super::node_under_test::{ServerControl, StoredKey, wall_clock};
 use crate::support::{Redis, TEST_TIMEOUT};
@@ -124,7 +124,8 @@ impl RunningServer {
         }
 
         let RespValue::List(time) = self.command(&[b"TIME"]) else { panic!("TIME is not a list") };
-        let now = redlockd_cluster::node::script_replies::time(&mut time.into_iter()).unwrap();
+        let now =
+            redlockd_cluster::node::wire::script_replies::time(&mut time.into_iter()).unwrap();
         let now_ms = now.as_millis();
 
         let reply = self.command(&[b"ZRANGE", key.as_bytes(), b"0", b"-1", b"WITHSCORES"]);

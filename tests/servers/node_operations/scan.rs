@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use redlockd_cluster::node::{Operation, lua_scripts};
+use redlockd_cluster::node::Operation;
+use redlockd_cluster::node::operation::pack;
 use redlockd_engine::voting::reply::{Reply, StoredLock};
 
 use super::*;
@@ -119,7 +120,7 @@ async fn a_scan_skips_other_keys_in_larger_steps_and_can_read_given_keys() {
         assert_eq!(locks.len(), 2);
         assert_eq!(pages, 2);
 
-        let keys = lua_scripts::pack(&["lock:b", "lock:gone"].map(Arc::from));
+        let keys = pack(&["lock:b", "lock:gone"].map(Arc::from));
         let locks = vec![("lock:b".into(), locks["lock:b"].clone())];
         assert_eq!(
             node.one(scan("lock:", format!("={keys}").into())).await,
@@ -138,10 +139,8 @@ async fn a_multi_key_read_returns_the_requested_locks() {
         node.control.put_list("lock:list");
         node.control.put("lock:other", b"x", None);
 
-        let read_locks = |keys: &[Arc<str>]| Operation::ReadLocks {
-            key: "lock:".into(),
-            keys: lua_scripts::pack(keys),
-        };
+        let read_locks =
+            |keys: &[Arc<str>]| Operation::ReadLocks { key: "lock:".into(), keys: pack(keys) };
         let Reply::Scanned { next, locks } = node.one(read_locks(&keys)).await else {
             panic!("it is no scan")
         };

@@ -1,6 +1,6 @@
 //! Tests of the wake-up messages that a release publishes.
 
-use redlockd_cluster::node::lua_scripts::WaiterWakeupMessage;
+use redlockd_cluster::node::wire::pubsub_messages::WaiterWakeupMessage;
 use redlockd_cluster::node::{
     ConnectionError, Operation, PubSubChannel, PubSubConnection, ReleaseNotification,
     channel_number,

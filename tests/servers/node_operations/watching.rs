@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::lua_scripts::{LockEvent, LockEventKind};
+use redlockd_cluster::node::wire::pubsub_messages::{LockEvent, LockEventKind};
 use redlockd_cluster::node::{PubSubChannel, PubSubConnection, channel_number};
 use redlockd_engine::lease::{LockValue, OwnerLabel};
 use redlockd_engine::voting::reply::Reply;

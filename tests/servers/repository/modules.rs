@@ -243,5 +243,5 @@ fn only_one_file_uses_fred() {
         |file: &&PathBuf| code(file).lines().any(|line| line.trim_start().starts_with("use fred"));
     let all = library();
     let files: Vec<&PathBuf> = all.iter().filter(uses_fred).collect();
-    assert_eq!(files, [&root().join("crates/cluster/src/node/redis.rs")]);
+    assert_eq!(files, [&root().join("crates/cluster/src/node/connect/redis.rs")]);
 }

@@ -7,7 +7,7 @@ use redlockd::dev::redis_cluster::RedisCluster;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::{AcquireRequest, NodeStatus, ReleaseOutcome, RenewRequest, renew_response};
 use redlockd_cluster::node::address::topology::DEFAULT_SLOTS;
-use redlockd_cluster::node::discovery::slot_prefix;
+use redlockd_cluster::node::connect::discovery::slot_prefix;
 use tonic::transport::Channel;
 
 use crate::support::background_load::BackgroundLoad;

@@ -2,7 +2,7 @@
 
 use redlockd::dev::redis_cluster::RedisCluster;
 use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::connect::redis::RedisNode;
 use redlockd_cluster::node::{BatchRoundTripLimit, ConnectionError, Node, Operation};
 use redlockd_engine::lease::{LockValue, Ttl};
 

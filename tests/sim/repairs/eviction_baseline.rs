@@ -1,6 +1,7 @@
 //! The eviction baseline of a server that was a cache before the first start.
 
-use redlockd_cluster::node::lua_scripts::{RECORD_KEY, RespValue};
+use redlockd_cluster::node::reserved_keys::RECORD_KEY;
+use redlockd_cluster::node::wire::resp::RespValue;
 
 use super::scenario;
 use crate::scripted::{ScenarioDriver, ScriptedScenario, boxed};

@@ -1,6 +1,6 @@
 //! Announcements, and the rollouts that they prevent (`docs/design/protocol/reconfiguration.md`).
 
-use redlockd_cluster::node::lua_scripts::RECORD_KEY;
+use redlockd_cluster::node::reserved_keys::RECORD_KEY;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{Announcement, MembershipView};
 use redlockd_engine::nodes::membership_record::{EVICTED, MembershipRecord};

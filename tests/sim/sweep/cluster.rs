@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::token::quorum_counter::bucket;
 use redlockd_cluster::node::Operation;
-use redlockd_cluster::node::lua_scripts::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY, RespValue};
+use redlockd_cluster::node::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
+use redlockd_cluster::node::wire::resp::RespValue;
 use redlockd_engine::membership::{FencingCounterKind, VoteStatus};
 use redlockd_engine::nodes::membership_record::{IncarnationId, MembershipRecord};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use rand::seq::IndexedRandom as _;
 use redlockd_cluster::node::pipeline::{self, PipelinePlanner};
-use redlockd_cluster::node::resp::{self, RespReply};
+use redlockd_cluster::node::wire::resp::{self, RespReply};
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Node,
     Operation, PubSubChannel, PubSubConnection, ServerInfo,

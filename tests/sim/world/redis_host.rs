@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY, RespValue};
-use redlockd_cluster::node::resp::RespReply;
+use redlockd_cluster::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
+use redlockd_cluster::node::wire::resp::{RespReply, RespValue};
 use redlockd_cluster::node::{NodeTimestamp, Operation};
 use redlockd_engine::lease::identity::{LeaseForm, LeaseIdentity};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::lua_scripts::RECORD_KEY;
+use redlockd_cluster::node::reserved_keys::RECORD_KEY;
 use redlockd_cluster::node::{DiscoveredPrimary, ServerInfo};
 use redlockd_engine::nodes::membership_record::MembershipRecord;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redlockd_cluster::node::NodeTimestamp;
-use redlockd_cluster::node::lua_scripts::RespValue;
+use redlockd_cluster::node::wire::resp::RespValue;
 
 use super::glob;
 

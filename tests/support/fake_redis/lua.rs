@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use mlua::{Function, Lua, LuaOptions, Result, StdLib, Table, Value, Variadic};
 use redlockd_cluster::hash::sha1;
-use redlockd_cluster::node::lua_scripts::{RespValue, Scripts};
+use redlockd_cluster::node::wire::resp::RespValue;
+use redlockd_cluster::node::wire::scripts::Scripts;
 
 use super::keyspace::{CommandReply, Keyspace};
 

@@ -16,9 +16,9 @@ use std::time::Duration;
 use futures::FutureExt as _;
 pub use keyspace::{KeyChange, Published};
 use keyspace::{KeyEntry, Keys, Keyspace, RedisValue};
-use redlockd_cluster::node::lua_scripts::{RespValue, Scripts};
 use redlockd_cluster::node::pipeline::{CommandTransport, PipelinePlanner};
-use redlockd_cluster::node::resp::{self, RespReply};
+use redlockd_cluster::node::wire::resp::{self, RespReply, RespValue};
+use redlockd_cluster::node::wire::scripts::Scripts;
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Operation, PubSubChannel,
     ServerInfo, ServerSettings,

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use futures::FutureExt;
-use redlockd_cluster::node::lua_scripts::MAX_BATCH;
-use redlockd_cluster::node::operation_queue::{DiscardReplyHandler, OperationQueue, Reachability};
+use redlockd_cluster::node::link::operation_queue::{
+    DiscardReplyHandler, OperationQueue, Reachability,
+};
+use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_micro::samples;
 use tokio::time::Instant;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use redlockd::dev::child_process::ChildGuard;
 use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::lua_scripts::COUNTERS_KEY;
-use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::connect::redis::RedisNode;
+use redlockd_cluster::node::reserved_keys::COUNTERS_KEY;
 use redlockd_cluster::node::{
     BatchRoundTripLimit, Connection, Key, Node, Operation, ReleaseNotification,
 };

@@ -8,7 +8,7 @@ use prost_types::Duration as ProtoDuration;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome, RevokedLease};
 use redlockd_cluster::coordinator::{ServerHealth, ServerStatusSnapshot};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
-use redlockd_cluster::node::operation_queue::Reachability;
+use redlockd_cluster::node::link::operation_queue::Reachability;
 use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::lease::{LeaseId, OwnerLabel};
 use redlockd_engine::membership::{Recovering, VoteStatus};

@@ -11,7 +11,7 @@ use redlockd_cluster::coordinator::{NodeDiagnostic, ServerHealth};
 use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::metrics::LossReason;
 use redlockd_cluster::node::link::STALL_GRACE;
-use redlockd_cluster::node::lua_scripts::MAX_BATCH;
+use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::renewal_schedule::{

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use redlockd_cluster::groups::NodeGroupRouter;
-use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::time_and_random::Env;
+use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::validity::ceil_millis;
 use tokio::sync::{Semaphore, SemaphorePermit};

@@ -11,9 +11,9 @@ use rustls::ClientConfig;
 use crate::node::ConnectionError;
 use crate::node::address::topology::Topology;
 use crate::node::address::{RedisAddress, ServerAddress, Transport, UrlOptions};
-use crate::node::lua_scripts::Scripts;
-use crate::node::redis::RedisNode;
-use crate::node::socket::RedisConnection;
+use crate::node::connect::redis::RedisNode;
+use crate::node::connect::socket::RedisConnection;
+use crate::node::wire::scripts::Scripts;
 use crate::tls::nodes::NodeTls;
 
 impl RedisAddress {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::coordinator::ServerStatusSnapshot;
-use crate::node::open_error::PRIMARY;
+use crate::node::connect::open_error::PRIMARY;
 use crate::node::{
     ConnectionError, ConnectionFailure, ConnectionStep, DiscoveredPrimary, OpenError,
 };

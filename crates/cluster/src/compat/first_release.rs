@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use crate::metrics::Metrics;
 use crate::node::address::Password;
 use crate::node::link::NodeLink;
+use crate::node::link::subscription::Subscription;
 use crate::node::membership::MembershipHandle;
-use crate::node::subscription::Subscription;
 use crate::node::{BatchRoundTripLimit, ServerSettings};
 
 impl Metrics {

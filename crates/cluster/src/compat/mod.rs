@@ -13,6 +13,7 @@ mod connection_error_encoding;
 mod first_release;
 mod leases;
 mod no_quorum_encoding;
+pub(crate) mod node_paths;
 pub(crate) mod op;
 mod op_encoding;
 pub(crate) mod op_methods;

@@ -257,7 +257,7 @@ pub enum Op {
     Look {
         /// A key or prefix that stands in for `keys` when operations are ordered within a batch.
         key: Key,
-        /// The keys to read, encoded by [`crate::node::lua_scripts::pack`].
+        /// The keys to read, encoded by [`crate::node::operation::pack`].
         keys: Arc<str>,
     },
     /// Reads which slots of a semaphore are taken.
@@ -305,7 +305,7 @@ pub enum Op {
     ReadNotes {
         /// The first of the keys to read, used only to order the operation within its batch.
         key: Key,
-        /// The Redis keys to read, encoded by [`crate::node::lua_scripts::pack`].
+        /// The Redis keys to read, encoded by [`crate::node::operation::pack`].
         keys: Arc<str>,
     },
     /// Takes fencing tokens from the counter server.

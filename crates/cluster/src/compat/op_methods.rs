@@ -10,10 +10,10 @@ use redlockd_engine::membership::VoteStatus;
 use tokio::time::Instant;
 
 use crate::node::link::NodeLink;
+use crate::node::link::operation_queue::{OperationQueue, QueueEntry, QueuePermit, ReplyHandler};
+use crate::node::link::write_probe::WriteProbe;
 use crate::node::membership::VoteEligibility;
-use crate::node::operation_queue::{OperationQueue, QueueEntry, QueuePermit, ReplyHandler};
 use crate::node::pipeline::{CommandTransport, PipelinePlanner};
-use crate::node::write_probe::WriteProbe;
 use crate::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, NodeTimestamp, Op,
     Operation, ReleaseNotification,

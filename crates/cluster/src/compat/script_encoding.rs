@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use redlockd_engine::voting::reply::Reply;
 
-use crate::node::lua_scripts::{
-    HEAD_KEYS, RespValue, ScriptArg, ScriptStep, batch_args, fast_release_args,
+use crate::node::wire::resp::RespValue;
+use crate::node::wire::script_args::{
+    HEAD_KEYS, ScriptArg, ScriptStep, batch_args, fast_release_args,
 };
-use crate::node::script_replies::{decode_batch, decode_fast_release};
+use crate::node::wire::script_replies::{decode_batch, decode_fast_release};
 use crate::node::{BatchReplies, Op, Operation};
 
 /// One step of the Lua batch script: run an operation, or only publish its lock event.

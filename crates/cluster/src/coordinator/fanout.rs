@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use super::Coordinator;
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::BLOCK_KEY;
-use crate::node::operation_queue::ReplyHandler;
+use crate::node::link::operation_queue::ReplyHandler;
+use crate::node::reserved_keys::BLOCK_KEY;
 use crate::node::time_and_random::Env;
 use crate::node::{Operation, ReplyMetadata};
 use crate::trace::Trace;

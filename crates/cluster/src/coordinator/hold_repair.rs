@@ -25,7 +25,7 @@ use super::fanout::{ReplyWithMetadata, ask};
 use super::lease_metadata::{delete_metadata, metadata_key};
 use super::operation_log::{self, Votes};
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::{CopyPrecondition, pack};
+use crate::node::operation::{CopyPrecondition, pack};
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Operation};
 

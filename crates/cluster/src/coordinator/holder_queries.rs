@@ -17,7 +17,8 @@ use tokio::time::Instant;
 
 use super::fanout::FanOut;
 use super::{Coordinator, NoQuorum};
-use crate::node::{Operation, lua_scripts};
+use crate::node::Operation;
+use crate::node::operation::pack;
 
 /// The current holders of a lock, and what each node stores for it.
 #[derive(Clone, Debug)]
@@ -193,11 +194,7 @@ impl Coordinator {
         let started = self.env.now();
         let fan_out = Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum())));
         let key = self.key(name);
-        self.broadcast(
-            &fan_out,
-            started,
-            Operation::ReadLocks { keys: lua_scripts::pack([&key]), key },
-        );
+        self.broadcast(&fan_out, started, Operation::ReadLocks { keys: pack([&key]), key });
         let Some(holders) = fan_out.answer().await else {
             return Err(self.no_quorum_for("too few nodes returned the holders of the shared lock"));
         };

@@ -20,8 +20,9 @@ use super::Coordinator;
 use super::caller_info::CallerInfo;
 use super::fanout::{ask, post_to_all};
 use super::lock_id::LockId;
-use crate::node::operation_queue::DiscardReplyHandler;
-use crate::node::{Key, Operation, lua_scripts};
+use crate::node::link::operation_queue::DiscardReplyHandler;
+use crate::node::operation::pack;
+use crate::node::{Key, Operation};
 use redlockd_engine::lease::identity::lease_id;
 
 pub(super) fn metadata_key(lease: LeaseId) -> Key {
@@ -153,7 +154,7 @@ impl Coordinator {
     ) -> Vec<Option<u64>> {
         let keys: Vec<Key> = leases.map(metadata_key).collect();
         let Some(first) = keys.first().cloned() else { return Vec::new() };
-        let read = Operation::ReadNotes { key: first, keys: lua_scripts::pack(&keys) };
+        let read = Operation::ReadNotes { key: first, keys: pack(&keys) };
         let (reply, _) = ask(&self.links[node], read, &*self.env).await;
 
         let Reply::Notes(notes) = reply else { return Vec::new() };

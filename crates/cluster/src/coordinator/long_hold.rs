@@ -29,7 +29,7 @@ use super::lock_id::LockId;
 use super::operation_log::{self, Votes};
 use super::{Coordinator, NoQuorum};
 use crate::node::Operation;
-use crate::node::operation_queue::DiscardReplyHandler;
+use crate::node::link::operation_queue::DiscardReplyHandler;
 
 /// A newly granted lease with a long hold, which the client has not received yet.
 struct UndeliveredLongHold {

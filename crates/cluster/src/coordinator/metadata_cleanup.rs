@@ -17,7 +17,7 @@ use super::Coordinator;
 use super::fanout::post_to_all;
 use super::lease_metadata::metadata_key;
 use crate::node::Operation;
-use crate::node::operation_queue::DiscardReplyHandler;
+use crate::node::link::operation_queue::DiscardReplyHandler;
 
 /// The interval between deletions, and the age up to which a lease is young.
 pub(crate) const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);

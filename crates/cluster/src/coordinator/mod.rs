@@ -22,9 +22,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::metrics::Metrics;
 use crate::node::Key;
+use crate::node::link::operation_queue::Reachability;
 use crate::node::link::{LinkStatus, LossHistory, NodeLink};
-use crate::node::operation_queue::Reachability;
-use crate::node::routing::SharedRoutingTable;
+use crate::node::membership::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
 
 pub mod acquire;

@@ -9,7 +9,7 @@ use super::explain_refusal;
 use crate::metrics::NodeMetrics;
 use crate::node::ServerInfo;
 use crate::node::link::LinkObserver;
-use crate::node::operation_queue::Reachability;
+use crate::node::link::operation_queue::Reachability;
 
 /// An observer of a node's connection that logs state changes and updates the node's metrics.
 pub struct NodeObserver {

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::Coordinator;
-use crate::node::lua_scripts::{LockEvent, WaiterWakeupMessage};
-use crate::node::subscription::MessageHandler;
+use crate::node::link::subscription::MessageHandler;
+use crate::node::wire::pubsub_messages::{LockEvent, WaiterWakeupMessage};
 use crate::node::{PubSubChannel, ReleaseNotification, channel_number};
 
 /// How long to stay subscribed to an unused channel, in case new waiters arrive.

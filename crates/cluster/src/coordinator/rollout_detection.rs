@@ -19,9 +19,8 @@ use tracing::{info, warn};
 use super::fanout::ask;
 use crate::node::Operation;
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::SharedMembershipState;
-use crate::node::reserved_keys::PROBE_KEY;
+use crate::node::reserved_keys::{PROBE_KEY, RECORD_KEY};
 use crate::node::time_and_random::Env;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use super::Coordinator;
 use crate::metrics::AttemptOutcome;
 use crate::node::ReplyMetadata;
 use crate::node::link::NodeLink;
-use crate::node::operation_queue::ReplyHandler;
+use crate::node::link::operation_queue::ReplyHandler;
 use crate::node::time_and_random::Env;
 use crate::trace::{SpanRecorder, Trace, TraceSpan};
 

@@ -19,8 +19,9 @@ use tracing::info;
 
 use super::Coordinator;
 use super::fanout::{FanOut, post_to_all};
-use crate::node::operation_queue::DiscardReplyHandler;
-use crate::node::{Key, Operation, lua_scripts};
+use crate::node::link::operation_queue::DiscardReplyHandler;
+use crate::node::operation::pack;
+use crate::node::{Key, Operation};
 
 /// The Redis key of the index of all proxies' wait queue reports.
 ///
@@ -153,7 +154,7 @@ impl Coordinator {
     pub(super) async fn read_notes(&self, keys: Vec<Key>) -> Vec<Option<MetadataKeyValue>> {
         let Some(key) = keys.first().cloned() else { return Vec::new() };
         let fan_out = Arc::new(FanOut::new(MetadataKeyQuery::new(self.quorum(), keys.len())));
-        let read = Operation::ReadNotes { key, keys: lua_scripts::pack(&keys) };
+        let read = Operation::ReadNotes { key, keys: pack(&keys) };
 
         // This read is not a vote, so it bypasses request tracing.
         post_to_all(&self.links, &fan_out, self.env.now(), read);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::Coordinator;
 use crate::node::PubSubChannel;
-use crate::node::lua_scripts::{LockEvent, LockEventKind};
+use crate::node::wire::pubsub_messages::{LockEvent, LockEventKind};
 
 /// The number of events buffered per watcher. A watcher that falls further behind loses events and
 /// is notified of the gap.

@@ -14,7 +14,7 @@ use redlockd_engine::voting::reply::NodeErrorKind;
 use super::lock_routing::LockLocation;
 use super::{NodeGroupRouter, routing_error};
 use crate::coordinator::{Coordinator, NoQuorum};
-use crate::node::lua_scripts::CopyPrecondition;
+use crate::node::operation::CopyPrecondition;
 
 /// The result of [`NodeGroupRouter::change_hold`].
 #[doc(hidden)]

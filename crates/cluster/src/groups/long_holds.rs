@@ -27,7 +27,7 @@ use crate::coordinator::hold_repair::{
 use crate::coordinator::holder_queries::LockStatus;
 use crate::coordinator::lease::ReleaseOutcome;
 use crate::coordinator::lock_id::LockId;
-use crate::node::lua_scripts::CopyPrecondition;
+use crate::node::operation::CopyPrecondition;
 
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -24,7 +24,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use crate::coordinator::client_activity::ClientActivity;
 use crate::coordinator::{Coordinator, NoQuorum, NodeDiagnostic, ReadinessCheck};
 use crate::metrics::Metrics;
-use crate::node::routing::SharedRoutingTable;
+use crate::node::membership::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
 
 mod address_reload;

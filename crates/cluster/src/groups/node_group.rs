@@ -15,7 +15,7 @@ use redlockd_engine::quorum::Quorum;
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
 use crate::node::link::LossHistory;
 use crate::node::membership::SharedMembershipState;
-use crate::node::routing::SharedRoutingTable;
+use crate::node::membership::routing::SharedRoutingTable;
 
 /// A set of Redis nodes that form quorums together and share a fencing counter.
 pub struct NodeGroup {

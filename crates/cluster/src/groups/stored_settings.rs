@@ -13,8 +13,8 @@ use redlockd_engine::nodes::node_identity::DataLossPolicy;
 use redlockd_engine::quorum::NodeIndex;
 
 use super::{NodeGroup, NodeGroupRouter};
+use crate::node::link::operation_queue::Reachability;
 use crate::node::membership::SharedMembershipState;
-use crate::node::operation_queue::Reachability;
 
 /// How long to wait for the nodes to store an operator's change.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,9 +1,17 @@
 //! Communication with one Redis server: a lock node, or the counter server, which only issues
 //! fencing tokens.
 //!
-//! The [`Node`] and [`Connection`] traits abstract the transport. The layers above them work with
-//! both real and simulated nodes: [`operation_queue`] queues operations, and [`link`] connects,
-//! probes, batches, enforces timeouts and reconnects.
+//! The [`Node`] and [`Connection`] traits abstract the transport, so that the layers above them
+//! work with both real and simulated nodes. Each module uses only those below it:
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | [`link`] | Queues operations, sends batches, enforces timeouts, probes and reconnects |
+//! | [`membership`] | Shares between the links which nodes may vote |
+//! | [`connect`] | Implements the two traits for real servers |
+//! | [`pipeline`] | Chooses the commands and round trips for a batch |
+//! | [`wire`] | Encodes commands and decodes replies |
+//! | [`operation`], [`address`] | Describe what to run, and where |
 //!
 //! A broken connection is replaced, never resumed. Only releases carry over to the next connection,
 //! and no command is resent implicitly.
@@ -18,56 +26,28 @@ use redlockd_engine::nodes::node_identity::EndpointStatus;
 use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 
-mod accepted_passwords;
-mod acquire_transaction;
 pub mod address;
-mod current_server;
-mod data_loss_detection;
-mod database_events;
-mod discovered_primary;
-#[doc(hidden)]
-pub mod discovery;
-mod distinct_servers;
-mod dns_watch;
-mod gateway_slot;
-#[doc(hidden)]
-pub mod identity;
-mod late_replies;
+pub mod connect;
 pub mod link;
-pub mod lua_scripts;
 pub mod membership;
-pub(crate) mod open_error;
 pub mod operation;
-pub mod operation_queue;
 pub mod pipeline;
-mod platform;
-pub mod redis;
-pub(crate) mod reserved_keys;
-pub mod resp;
-pub mod routing;
-pub mod script_replies;
-mod secret_mask;
-mod server_info;
-mod settings_in_use;
-mod slot_commands;
-pub mod socket;
-mod socket_state;
-mod stream;
-pub mod subscription;
-pub mod tcp_connect;
+pub mod reserved_keys;
 pub mod time_and_random;
-pub mod write_probe;
+pub mod wire;
 
 #[doc(hidden)]
-pub use discovered_primary::{DiscoveredPrimary, HashSlotProblem};
+pub use connect::discovered_primary::{DiscoveredPrimary, HashSlotProblem};
 #[doc(hidden)]
-pub use gateway_slot::claimed_slot;
+pub use connect::gateway_slot::claimed_slot;
 #[doc(hidden)]
-pub use open_error::OpenError;
+pub use connect::open_error::OpenError;
 #[doc(hidden)]
 pub use operation::Operation;
 pub use operation::{Key, ReleaseNotification};
 
+#[doc(hidden)]
+pub use crate::compat::node_paths::*;
 pub use crate::compat::op::Op;
 
 /// The number of network round trips to a Redis node that one batch of operations may use.

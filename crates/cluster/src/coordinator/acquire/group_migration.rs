@@ -25,7 +25,7 @@ use crate::coordinator::lock_id::LockId;
 use crate::coordinator::token::quorum_counter::{NodeTokenCounters, bucket};
 use crate::coordinator::{Coordinator, FencingCounter, NoQuorum, NodeDiagnostic};
 use crate::node::Operation;
-use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
+use crate::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 
 impl Coordinator {
     /// Copies a new lease into this node group while its lock is migrating here.

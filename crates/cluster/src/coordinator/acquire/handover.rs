@@ -11,7 +11,7 @@ use redlockd_engine::voting::round::AcquireRound;
 use super::request::AcquireRequest;
 use super::vote_collector::{VoteCollector, prepare};
 use crate::coordinator::Coordinator;
-use crate::node::operation_queue::ReplyHandler;
+use crate::node::link::operation_queue::ReplyHandler;
 use crate::node::{Operation, ReplyMetadata};
 
 /// The reply handler for passing a released lock directly to the next waiter. Each node's reply

@@ -17,7 +17,7 @@ use crate::coordinator::fanout::{ReplyWithMetadata, ask};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, FencingCounter};
 use crate::node::Operation;
-use crate::node::lua_scripts::BLOCK_KEY;
+use crate::node::reserved_keys::BLOCK_KEY;
 
 impl Coordinator {
     /// Ensures that all future fencing tokens for the given locks exceed `highest`. Returns whether

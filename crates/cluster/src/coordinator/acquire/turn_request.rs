@@ -10,7 +10,7 @@ use super::request::AcquireRequest;
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::post_to_all;
-use crate::node::operation_queue::DiscardReplyHandler;
+use crate::node::link::operation_queue::DiscardReplyHandler;
 use crate::node::reserved_keys::TURN_PREFIX;
 use crate::node::{Key, Operation};
 

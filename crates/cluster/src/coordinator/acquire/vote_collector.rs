@@ -33,8 +33,8 @@ use crate::coordinator::token::quorum_counter::bucket;
 use crate::coordinator::vote_trace::VoteTrace;
 use crate::coordinator::{Coordinator, FencingCounter, operation_log};
 use crate::metrics::AttemptOutcome;
-use crate::node::lua_scripts::BLOCK_KEY;
-use crate::node::operation_queue::{QueuePermit, ReplyHandler};
+use crate::node::link::operation_queue::{QueuePermit, ReplyHandler};
+use crate::node::reserved_keys::BLOCK_KEY;
 use crate::node::{Operation, ReplyMetadata};
 
 /// A reply handler that counts the nodes' votes for one acquire attempt and then obtains its

@@ -15,7 +15,7 @@ use super::request::{AcquireError, AcquireRequest};
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
 use crate::node::Operation;
-use crate::node::operation_queue::DiscardReplyHandler;
+use crate::node::link::operation_queue::DiscardReplyHandler;
 
 /// The TTL of the marker with which a waiting writer blocks new readers. It limits how long an
 /// abandoned marker stays on the nodes.

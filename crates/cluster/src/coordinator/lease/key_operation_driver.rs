@@ -25,7 +25,7 @@ use crate::coordinator::acquire::wait_queue::{self, Waiter, WakeReason};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::operation_log::{self, Votes};
 use crate::coordinator::{Coordinator, NoQuorum};
-use crate::node::operation_queue::{DiscardReplyHandler, ReplyHandler};
+use crate::node::link::operation_queue::{DiscardReplyHandler, ReplyHandler};
 use crate::node::{Key, NodeTimestamp, Operation, ReplyMetadata};
 use crate::trace::Trace;
 

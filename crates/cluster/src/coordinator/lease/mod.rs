@@ -19,7 +19,7 @@ use crate::coordinator::history::LeaseEvent;
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::metrics::LossReason;
-use crate::node::lua_scripts::pack;
+use crate::node::operation::pack;
 use crate::node::{Key, Operation};
 
 mod in_flight_renewals;

@@ -26,7 +26,8 @@ use tokio::time::Instant;
 
 use super::fanout::ask;
 use super::{Coordinator, NoQuorum};
-use crate::node::{Key, Operation, ReplyMetadata, lua_scripts};
+use crate::node::operation::pack;
+use crate::node::{Key, Operation, ReplyMetadata};
 use redlockd_engine::lease::identity::lease_id;
 
 mod unordered;
@@ -137,7 +138,7 @@ impl NodeLockScan<'_> {
 
     /// Restricts the scan to the given keys, which it reads in a single step.
     fn only(self, keys: &[Key]) -> Self {
-        Self { cursor: Some(format!("={}", lua_scripts::pack(keys)).into()), ..self }
+        Self { cursor: Some(format!("={}", pack(keys)).into()), ..self }
     }
 
     /// Runs the scan to its end and adds the locks to `page`.

@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 
 use super::{NodeRecovery, RETRY_DELAY, RecoveryError};
 use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
-use crate::node::lua_scripts::CopyPrecondition;
+use crate::node::operation::CopyPrecondition;
 use crate::task::spawn_boxed;
 
 /// Whether a node is still in quarantine when long holds are copied to it.

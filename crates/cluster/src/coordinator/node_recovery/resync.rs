@@ -29,7 +29,8 @@ use super::{
     verify_source,
 };
 use crate::coordinator::hold_repair::{index_page, is_denied};
-use crate::node::{Key, Operation, ReplyMetadata, lua_scripts};
+use crate::node::operation::pack;
+use crate::node::{Key, Operation, ReplyMetadata};
 
 /// The number of locks copied to a recovering node per call. A batch delays other operations by
 /// less than 1 ms.
@@ -526,7 +527,7 @@ impl<'a> Resync<'a> {
         }
 
         for part in small.chunks(RESYNC_BATCH_SIZE) {
-            let keys = lua_scripts::pack(part);
+            let keys = pack(part);
             let reads = self.sources.iter().map(|source| {
                 let op = Operation::ReadLocks {
                     key: self.recovery.key_prefix.clone(),

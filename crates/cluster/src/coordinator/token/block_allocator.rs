@@ -15,7 +15,7 @@ use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::{FanOut, QuorumReplyCounter, post_to_all};
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::BLOCK_KEY;
+use crate::node::reserved_keys::BLOCK_KEY;
 use crate::node::time_and_random::Env;
 use crate::node::{Operation, ReplyMetadata};
 

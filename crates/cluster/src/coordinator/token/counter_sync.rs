@@ -19,8 +19,8 @@ use crate::coordinator::hold_repair::{GroupRoleInRepair, HoldStore, is_denied};
 use crate::coordinator::token::quorum_counter::NodeTokenCounters;
 use crate::node::Operation;
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::BLOCK_KEY;
 use crate::node::membership::SharedMembershipState;
+use crate::node::reserved_keys::BLOCK_KEY;
 use crate::node::time_and_random::Env;
 
 /// Synchronizes the nodes' fencing token counters if a pending change to the node list requires it.

@@ -14,7 +14,7 @@ use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::COUNTERS_KEY;
+use crate::node::reserved_keys::COUNTERS_KEY;
 use crate::node::time_and_random::Env;
 use crate::node::{Operation, ReplyMetadata};
 

@@ -12,8 +12,8 @@ use redlockd_engine::mutant;
 use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
 use tokio::time::Instant;
 
+use super::operation_queue::{QueueEntry, Reachability};
 use super::{CallTimeoutState, NodeLink};
-use crate::node::operation_queue::{QueueEntry, Reachability};
 use crate::node::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Operation};
 
 /// The interval between retries while a Redis server rejects every call with an error.

@@ -14,8 +14,8 @@ use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 use crate::node::Operation;
-use crate::node::lua_scripts::MAX_BATCH;
 use crate::node::reserved_keys::TURN_PREFIX;
+use crate::node::wire::script_args::MAX_BATCH;
 
 /// The minimum round-trip time to a server at which batches are sent to it concurrently.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);

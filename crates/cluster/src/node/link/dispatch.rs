@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::NodeLink;
 use super::concurrent_batches::{KeysInFlight, NetworkLatency};
-use crate::node::lua_scripts::MAX_BATCH;
-use crate::node::operation_queue::{QueueEntry, Reachability};
+use super::operation_queue::{QueueEntry, Reachability};
+use crate::node::wire::script_args::MAX_BATCH;
 use crate::node::{BatchReplies, Connection, ConnectionError};
 
 type CallResult = Result<BatchReplies, ConnectionError>;

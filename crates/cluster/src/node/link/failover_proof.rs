@@ -9,9 +9,9 @@ use redlockd_engine::nodes::membership_record::MembershipRecord;
 use redlockd_engine::voting::reply::Reply;
 
 use super::NodeLink;
-use crate::node::lua_scripts::RECORD_KEY;
+use super::operation_queue::Reachability;
 use crate::node::membership::MembershipHandle;
-use crate::node::operation_queue::Reachability;
+use crate::node::reserved_keys::RECORD_KEY;
 use crate::node::{BatchRoundTripLimit, Connection, Operation};
 
 /// The time for which a proxy waits for its own or another proxy's proof.

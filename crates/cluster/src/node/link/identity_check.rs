@@ -13,11 +13,11 @@ use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::operation_queue::{QueueEntry, Reachability, ReplyHandler};
 use super::{NodeLink, RECOVERY_PROBE_INTERVAL};
-use crate::node::identity::{self, ConnectedServer};
 use crate::node::membership::MembershipHandle;
 use crate::node::operation::Operation;
-use crate::node::operation_queue::{QueueEntry, Reachability, ReplyHandler};
+use crate::node::wire::identity::{self, ConnectedServer};
 use crate::node::{BatchReplies, Connection, ConnectionError, ReplyMetadata, ServerInfo};
 
 /// The shortest interval between two refreshes of the in-use entries. It is just below the default

@@ -14,26 +14,30 @@ use redlockd_engine::waiting::backoff::Backoff;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
+use super::membership::settings_in_use::SettingsInUseAnnouncer;
+use super::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 use crate::node::membership::{ClockEstimate, MembershipHandle};
-use crate::node::operation_queue::{
+use crate::node::time_and_random::Env;
+use crate::node::{Node, Operation, ReplyMetadata, ServerInfo};
+use operation_queue::{
     DiscardReplyHandler, OperationQueue, QueuePermit, Reachability, ReplyHandler,
 };
-use crate::node::settings_in_use::SettingsInUseAnnouncer;
-use crate::node::subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
-use crate::node::time_and_random::Env;
-use crate::node::write_probe::WriteProbe;
-use crate::node::{Node, Operation, ReplyMetadata, ServerInfo};
+use subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
+use write_probe::WriteProbe;
 
 mod batch_execution;
 mod concurrent_batches;
 mod dispatch;
 mod failover_proof;
 mod identity_check;
+mod late_replies;
 mod loss_history;
 mod opening;
+pub mod operation_queue;
 mod overdue_calls;
 mod reply_delivery;
+pub mod subscription;
+pub mod write_probe;
 
 #[doc(hidden)]
 pub use loss_history::LossHistory;

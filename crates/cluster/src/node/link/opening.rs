@@ -9,7 +9,7 @@ use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use redlockd_engine::nodes::node_identity::EndpointStatus;
 
 use super::NodeLink;
-use crate::node::operation_queue::Reachability;
+use super::operation_queue::Reachability;
 use crate::node::{Connection, ConnectionError, DiscoveredPrimary, HashSlotProblem, ServerInfo};
 
 /// The number of connection attempts that can start while a reconnect hangs.

@@ -8,9 +8,9 @@ use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
+use super::late_replies::{GroupResponsiveness, LateReplyPolicy};
+use super::operation_queue::{QueueEntry, Reachability};
 use super::{CallTimeoutState, NodeLink, STALL_GRACE};
-use crate::node::late_replies::{GroupResponsiveness, LateReplyPolicy};
-use crate::node::operation_queue::{QueueEntry, Reachability};
 use crate::node::{BatchReplies, ConnectionError};
 
 /// How often per call timeout an overdue call checks which operations have waited long enough.

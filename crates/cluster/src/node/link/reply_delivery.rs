@@ -8,10 +8,10 @@ use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::time::Instant;
 
+use super::operation_queue::{QueueEntry, Reachability};
 use super::{CallTimeoutState, NodeLink};
-use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::VoteEligibility;
-use crate::node::operation_queue::{QueueEntry, Reachability};
+use crate::node::reserved_keys::RECORD_KEY;
 use crate::node::{BatchReplies, Operation, ReplyMetadata};
 
 impl NodeLink {

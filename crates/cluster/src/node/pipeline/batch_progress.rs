@@ -6,17 +6,17 @@ use std::sync::atomic::Ordering;
 use redlockd_engine::mutant;
 use redlockd_engine::voting::reply::Reply;
 
+use super::acquire_transaction::{self, AcquireResult, AcquireTransaction, bucket_of};
 use super::{
     LuaOperationIndex, MEMBERSHIP_CHANGED, MembershipSnapshot, PipelinePlanner, RoundTripCommands,
     STATE_READS, ScriptEvalMode, has_other_identity, is_plain_set,
 };
-use crate::node::acquire_transaction::{self, AcquireResult, AcquireTransaction, bucket_of};
-use crate::node::lua_scripts::{
-    self, HEAD_KEYS, RECORD_KEY, RespValue, Script, ScriptArg, ScriptStep,
-};
-use crate::node::resp::{self, RespReply};
-use crate::node::script_replies::{self, server_error};
-use crate::node::server_info::parse_replication;
+use crate::node::reserved_keys::RECORD_KEY;
+use crate::node::wire::resp::{self, RespReply, RespValue};
+use crate::node::wire::script_args::{self, HEAD_KEYS, ScriptArg, ScriptStep};
+use crate::node::wire::script_replies::{self, server_error};
+use crate::node::wire::scripts::Script;
+use crate::node::wire::server_info::parse_replication;
 use crate::node::{
     BatchReplies, ConnectionError, NodeTimestamp, Operation, PubSubChannel, WAITERS, WATCHERS,
 };
@@ -70,7 +70,7 @@ impl<'a> BatchProgress<'a> {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         for (indexes, eval_mode) in &self.round_trip.free {
             let releases = self.ops(indexes);
-            let args = lua_scripts::fast_release_args(
+            let args = script_args::fast_release_args(
                 &releases,
                 self.planner.has_waiters.load(Ordering::Relaxed),
             );
@@ -119,7 +119,7 @@ impl<'a> BatchProgress<'a> {
     ) {
         let operations = self.script_operations(steps);
         let run_id = self.planner.monitor.run_id.get().map_or("", |run_id| &**run_id);
-        let mut args = lua_scripts::batch_args(run_id, self.planner.is_lock_node, &operations);
+        let mut args = script_args::batch_args(run_id, self.planner.is_lock_node, &operations);
 
         let mut replid = self.planner.monitor.replid.get();
         if mutant!("counter-ignores-replication-id") {
@@ -128,17 +128,17 @@ impl<'a> BatchProgress<'a> {
         if !self.planner.is_lock_node
             && let Some(replid) = replid
         {
-            lua_scripts::bind_counter(&mut args, replid);
+            script_args::bind_counter(&mut args, replid);
         }
         if self.planner.is_opaque() {
-            lua_scripts::mark_opaque(&mut args);
+            script_args::mark_opaque(&mut args);
         }
 
         write_script(
             out,
             &self.planner.scripts.batch,
             eval_mode,
-            lua_scripts::batch_keys(&operations),
+            script_args::batch_keys(&operations),
             &args,
         );
     }

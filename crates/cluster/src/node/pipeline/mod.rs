@@ -44,17 +44,20 @@ use redlockd_engine::nodes::membership_record::{EVICTED, MembershipRecord};
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use rustc_hash::FxHashSet;
 
-use super::acquire_transaction::{
-    AcquireTransaction, AcquireTransactionState, TransactionSupport, bucket_of,
-};
-use super::data_loss_detection::{DataLossDetector, STATISTICS_READS};
-use super::lua_scripts::{self, RespValue, Scripts};
-use super::resp::{self, RespReply};
+use super::wire::resp::{self, RespReply, RespValue};
+use super::wire::script_args;
+use super::wire::scripts::Scripts;
 use super::{
     BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Operation, ServerInfo,
 };
+use acquire_transaction::{
+    AcquireTransaction, AcquireTransactionState, TransactionSupport, bucket_of,
+};
+use data_loss_detection::{DataLossDetector, STATISTICS_READS};
 
+mod acquire_transaction;
 mod batch_progress;
+pub(super) mod data_loss_detection;
 mod merged_tombstones;
 #[cfg(test)]
 mod tests;
@@ -291,8 +294,8 @@ impl PipelinePlanner {
 
         // The release script expects the releases without a wake-up first.
         let mut indexes: Vec<usize> = (0..releases).collect();
-        if batch[..releases].iter().any(|op| lua_scripts::notifying_proxy(op).is_none()) {
-            indexes.sort_by_key(|at| lua_scripts::notifying_proxy(batch[*at]).is_some());
+        if batch[..releases].iter().any(|op| script_args::notifying_proxy(op).is_none()) {
+            indexes.sort_by_key(|at| script_args::notifying_proxy(batch[*at]).is_some());
         }
         let eval_mode = if self.release_script_cached.load(Ordering::Relaxed) {
             ScriptEvalMode::Hash
@@ -351,11 +354,11 @@ fn count_fast_releases(batch: &[&Operation]) -> usize {
     let releases = &batch[..count];
 
     // The release script takes a single sender ID.
-    let first_sender = releases.iter().find_map(|op| lua_scripts::notifying_proxy(op));
+    let first_sender = releases.iter().find_map(|op| script_args::notifying_proxy(op));
     releases
         .iter()
         .take_while(|op| {
-            lua_scripts::notifying_proxy(op).is_none_or(|sender| Some(sender) == first_sender)
+            script_args::notifying_proxy(op).is_none_or(|sender| Some(sender) == first_sender)
         })
         .count()
 }

@@ -9,7 +9,7 @@ use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::voting::reply::StoredLock;
 
 use super::*;
-use crate::node::lua_scripts::RECORD_KEY;
+use crate::node::reserved_keys::RECORD_KEY;
 
 /// A fake server that replays one RESP response per round trip and records the commands.
 struct ScriptedServer(Mutex<(VecDeque<&'static str>, Vec<String>)>);
@@ -444,9 +444,10 @@ fn an_overtaken_call_fails_if_the_record_has_changed_since_it_was_read() {
 fn an_eviction_voids_the_votes_of_all_overlapping_calls() {
     let record = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=a";
     let (mut planner, server) = (planner_after(Some(record)), ManualServer(Mutex::default()));
-    planner.monitor = DataLossDetector::new(
-        crate::node::data_loss_detection::SharedDataLossState::new("node".into(), true),
-    );
+    planner.monitor = DataLossDetector::new(super::data_loss_detection::SharedDataLossState::new(
+        "node".into(),
+        true,
+    ));
     planner
         .monitor
         .on_info("evicted_keys:0\r\nmaxmemory:1\r\nmaxmemory_policy:volatile-ttl\r\n")

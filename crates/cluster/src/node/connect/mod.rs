@@ -1,0 +1,18 @@
+//! Finds real Redis servers, and opens the connections to them. The simulation replaces this layer.
+//!
+//! [`redis`] implements [`super::Node`], and [`socket`] implements [`super::Connection`].
+
+mod accepted_passwords;
+mod current_server;
+pub(super) mod discovered_primary;
+#[doc(hidden)]
+pub mod discovery;
+mod dns_watch;
+pub(super) mod gateway_slot;
+pub(crate) mod open_error;
+mod platform;
+pub mod redis;
+pub mod socket;
+mod socket_state;
+mod stream;
+pub mod tcp_connect;

@@ -1,0 +1,426 @@
+//! The [`Node`] implementation for real Redis servers.
+//!
+//! Commands use a [`RedisConnection`]. Pub/sub uses the `fred` client, except on Redis Cluster and
+//! Sentinel nodes (see [`super::discovery`]).
+//!
+//! Reconnects and retries in `fred` are disabled, because a subscriber must know when it might have
+//! missed messages. Each client therefore lives only as long as its one connection.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fred::clients::Client;
+use fred::error::{Error, ErrorKind};
+use fred::interfaces::{ClientLike, EventInterface, PubsubInterface};
+use fred::types::config::{
+    Config, ConnectionConfig, PerformanceConfig, Server, ServerConfig, TlsConnector,
+    UnresponsiveConfig,
+};
+use fred::types::{Builder, ConnectHandle, InfoKind, Message, RespVersion, Value};
+use futures::future::{BoxFuture, TryFutureExt as _};
+use tokio::sync::broadcast;
+use tokio::task::{AbortHandle, JoinError};
+
+use crate::tls::nodes::NodeTls;
+
+use super::current_server::CurrentServer;
+use super::discovery::{Dialer, Discovery, SharedMemberList};
+use super::socket::RedisConnection;
+use super::{accepted_passwords, stream, tcp_connect};
+pub use crate::hash::sha1;
+use crate::node::address::{ServerAddress, Transport};
+use crate::node::pipeline::data_loss_detection::SharedDataLossState;
+use crate::node::wire::database_events::{DatabaseFilter, scripts_for};
+use crate::node::wire::resp::format_error;
+use crate::node::wire::scripts::Scripts;
+use crate::node::wire::secret_mask::SecretMask;
+use crate::node::{
+    Connection, ConnectionError, Node, OpenError, PubSubChannel, PubSubConnection, ServerInfo,
+};
+
+/// The capacity of the buffer for unread pub/sub messages. A subscriber that overflows it loses
+/// messages and reconnects.
+///
+/// `fred` allocates a queue of this length for each event type, which takes megabytes.
+const MESSAGE_BUFFER: usize = 4_096;
+
+/// The capacity of the pub/sub buffer, in messages, for the preflight check of a Redis server.
+///
+/// The test waits for only one message.
+const PREFLIGHT_MESSAGE_BUFFER: usize = 512;
+
+/// The minimum value for the `TCP_USER_TIMEOUT` socket option.
+///
+/// The proxy's own timeout closes the connection sooner if a call gets no reply.
+const MIN_TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A connection factory for one node on Redis or Valkey.
+pub struct RedisNode {
+    address: ServerAddress,
+    tls: Option<Arc<NodeTls>>,
+    connect_timeout: Duration,
+    scripts: Arc<Scripts>,
+    is_lock_node: bool,
+    message_buffer: usize,
+    endpoint: Arc<SharedDataLossState>,
+    /// The connection factory for a Redis Cluster or Sentinel node. `None` for a fixed address.
+    discovery: Option<Discovery>,
+    /// The server behind a fixed address. Its own address is `None` for a Unix socket.
+    current_server: CurrentServer<Option<SocketAddr>>,
+}
+
+impl RedisNode {
+    /// Creates a connection factory for a Redis server, without connecting yet.
+    ///
+    /// `tls` is required only for `rediss://` addresses. `is_lock_node` is false for the counter
+    /// server.
+    #[doc(hidden)]
+    pub fn for_address(
+        address: &ServerAddress,
+        tls: Option<Arc<NodeTls>>,
+        connect_timeout: Duration,
+        is_lock_node: bool,
+    ) -> Self {
+        let scripts = scripts_for(address.database);
+        // An evicted counter only costs a block of tokens.
+        let endpoint = SharedDataLossState::new(address.label().to_string(), is_lock_node);
+        let discovery = address.topology().map(|topology| {
+            let tcp_user_timeout = MIN_TCP_USER_TIMEOUT.max(connect_timeout);
+            let dialer = Dialer {
+                tls: tls.clone(),
+                connect_timeout,
+                tcp_user_timeout,
+                scripts: scripts.clone(),
+            };
+            Discovery::new(address, topology.clone(), dialer)
+        });
+
+        Self {
+            discovery,
+            current_server: CurrentServer::new(),
+            endpoint,
+            address: address.clone(),
+            tls,
+            connect_timeout,
+            scripts,
+            is_lock_node,
+            message_buffer: MESSAGE_BUFFER,
+        }
+    }
+
+    /// Disables the detection of evicted keys, for callers that must not write to the Redis server.
+    pub fn ignoring_eviction(self) -> Self {
+        Self { endpoint: SharedDataLossState::new(self.address.label().to_string(), false), ..self }
+    }
+
+    /// Makes a slot node share the list of cluster members with the other slots of its URL.
+    #[doc(hidden)]
+    pub fn sharing(mut self, members: &SharedMemberList) -> Self {
+        if let Some(discovery) = &mut self.discovery {
+            discovery.share(members);
+        }
+        self
+    }
+
+    /// Uses a smaller pub/sub message buffer, which is enough for a short-lived subscriber.
+    ///
+    /// An idle proxy would retain the memory of a full-size buffer for a long time.
+    pub fn with_small_buffer(self) -> Self {
+        Self { message_buffer: PREFLIGHT_MESSAGE_BUFFER, ..self }
+    }
+
+    fn tcp_user_timeout(&self) -> Duration {
+        MIN_TCP_USER_TIMEOUT.max(self.connect_timeout)
+    }
+
+    /// Builds the configuration for the `fred` Redis client. It selects no database, because all
+    /// databases share their channels.
+    async fn config(
+        &self,
+        peer: Option<SocketAddr>,
+        password: Option<Arc<str>>,
+    ) -> Result<Config, ConnectionError> {
+        let failed = |error: io::Error| ConnectionError::Closed(error.to_string().into());
+        let (server, encrypted) = match self.address.transport().map_err(failed)? {
+            Transport::Tcp { host, port, tls } => {
+                let address = match peer {
+                    Some(peer) => peer,
+                    // Resolve here, because fred would spend the whole timeout on the first address.
+                    None => tcp_connect::resolve_reachable(host, *port).await.map_err(failed)?,
+                };
+                let name = if *tls { Some(host.as_str().into()) } else { None };
+                let server = Server {
+                    host: address.ip().to_string().into(),
+                    port: address.port(),
+                    tls_server_name: name,
+                };
+                (ServerConfig::Centralized { server }, *tls)
+            }
+            Transport::Unix { path } => (ServerConfig::Unix { path: path.clone() }, false),
+        };
+
+        // A named user must authenticate even without a password.
+        let password = if self.address.username.is_some() {
+            Some(password.unwrap_or_default())
+        } else {
+            password
+        };
+        let tls = match &self.tls {
+            Some(tls) if encrypted => Some(self.address.adapt_tls(tls.config())),
+            _ => None,
+        };
+
+        Ok(Config {
+            // RESP3 needs `HELLO`, which some servers lack, and in which fred splits a password at
+            // its spaces.
+            version: RespVersion::RESP2,
+            fail_fast: true,
+            server,
+            username: self.address.username.clone(),
+            password: password.map(|password| password.as_ref().to_owned()),
+            tls: tls.map(|tls| TlsConnector::from(tls).into()),
+            ..Config::default()
+        })
+    }
+
+    /// Opens a pub/sub connection to `peer`, or to the configured address if that is `None`.
+    async fn open_listener(
+        &self,
+        peer: Option<SocketAddr>,
+    ) -> Result<RedisPubSubConnection, ConnectionError> {
+        accepted_passwords::log_in(&self.address, |password| {
+            self.open_listener_with(peer, password)
+        })
+        .await
+    }
+
+    async fn open_listener_with(
+        &self,
+        peer: Option<SocketAddr>,
+        password: Option<Arc<str>>,
+    ) -> Result<RedisPubSubConnection, ConnectionError> {
+        let mut connection = ConnectionConfig {
+            connection_timeout: self.connect_timeout,
+            internal_command_timeout: self.connect_timeout,
+            max_command_attempts: 1,
+            auto_client_setname: false,
+            reconnect_on_auth_error: false,
+            unresponsive: UnresponsiveConfig { max_timeout: None, ..UnresponsiveConfig::default() },
+            ..ConnectionConfig::default()
+        };
+        connection.tcp.nodelay = Some(true);
+        #[cfg(target_os = "linux")]
+        {
+            connection.tcp.user_timeout = Some(self.tcp_user_timeout());
+        }
+
+        let secrets = SecretMask::new(password.clone());
+        let client = Builder::from_config(self.config(peer, password).await?)
+            .set_connection_config(connection)
+            .set_performance_config(PerformanceConfig {
+                default_command_timeout: Duration::ZERO,
+                broadcast_channel_capacity: self.message_buffer,
+                ..Default::default()
+            })
+            .build()
+            .map_err(|error| closed(&error, &secrets))?;
+
+        let task = client.connect();
+        // If this future is dropped, the task must not go on to open an unused connection.
+        let end = AbortOnDrop(task.abort_handle());
+        client.wait_for_connect().await.map_err(|error| closed(&error, &secrets))?;
+        let messages = client.message_rx();
+        Ok(RedisPubSubConnection { client, secrets, messages, task, _end: end })
+    }
+
+    async fn open_last_server(&self) -> Option<RedisConnection> {
+        if let Some(discovery) = &self.discovery {
+            return discovery.open_last_primary().await;
+        }
+
+        let tls = self.tls.as_deref().map(NodeTls::config);
+        let timeout = self.tcp_user_timeout();
+        RedisConnection::connect(&self.address, tls, timeout, self.scripts.clone(), true).await.ok()
+    }
+
+    /// Opens a command connection like [`Node::connect`], but with a typed error.
+    #[doc(hidden)]
+    pub fn open(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, OpenError>> {
+        match &self.discovery {
+            Some(discovery) => Box::pin(discovery.connect(self.endpoint.clone())),
+            None => Box::pin(self.open_fixed()),
+        }
+    }
+
+    async fn open_fixed(&self) -> Result<Box<dyn Connection>, OpenError> {
+        let timeout = self.tcp_user_timeout();
+        let is_lock_node = self.is_lock_node;
+        let settings = (self.address.clone(), self.tls.clone(), self.scripts.clone());
+        let open = move || {
+            let (node, tls, scripts) = settings.clone();
+            let tls = tls.as_deref().map(NodeTls::config);
+            async move { RedisConnection::connect(&node, tls, timeout, scripts, is_lock_node).await }
+        };
+
+        let mut connection = open().await?.with_endpoint(self.endpoint.clone());
+        connection.current_server = Some(self.current_server.clone());
+        connection.watch_hostname(&self.address, open);
+        connection.watch_password_file(&self.address);
+        Ok(Box::new(connection))
+    }
+}
+
+impl Node for RedisNode {
+    fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
+        Box::pin(self.open().err_into())
+    }
+
+    fn may_be_load_balanced(&self) -> bool {
+        self.discovery.is_none()
+    }
+
+    fn probe_last_server(&self) -> BoxFuture<'_, Option<ServerInfo>> {
+        Box::pin(async { self.open_last_server().await?.read_server_info(false).await.ok() })
+    }
+
+    fn refuses_connections(&self) -> BoxFuture<'_, bool> {
+        Box::pin(stream::is_refused(&self.address))
+    }
+
+    fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
+        match &self.discovery {
+            Some(discovery) => Box::pin(discovery.listen()),
+            None => Box::pin(async {
+                Ok(Box::new(self.open_listener(None).await?) as Box<dyn PubSubConnection>)
+            }),
+        }
+    }
+
+    fn listen_on_current_server(
+        &self,
+    ) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
+        let open = move |peer| async move {
+            let listener = self.open_listener(peer).await?;
+            let info = listener.server_info().await?;
+            Ok::<_, ConnectionError>((listener, info))
+        };
+        let connection: BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> =
+            match &self.discovery {
+                Some(discovery) => Box::pin(discovery.listen()),
+                None => Box::pin(self.current_server.listen(self.connect_timeout, open)),
+            };
+
+        let database = self.address.database;
+        Box::pin(connection.map_ok(move |connection| {
+            Box::new(DatabaseFilter { connection, database }) as Box<dyn PubSubConnection>
+        }))
+    }
+}
+
+/// A guard that aborts the pub/sub connection's background task when dropped, which closes the
+/// socket.
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Returns the reason why the pub/sub connection closed, given the result of its background task.
+fn close_reason(task: Result<Result<(), Error>, JoinError>, secrets: &SecretMask) -> Arc<str> {
+    match task {
+        Ok(Err(error)) => error_message(&error, secrets),
+        Ok(Ok(())) => "connection closed by the Redis server".into(),
+        Err(error) => error.to_string().into(),
+    }
+}
+
+struct RedisPubSubConnection {
+    client: Client,
+    secrets: SecretMask,
+    messages: broadcast::Receiver<Message>,
+    task: ConnectHandle,
+    _end: AbortOnDrop,
+}
+
+impl RedisPubSubConnection {
+    /// Returns the reply to `INFO server`, which RESP2 allows only before the first subscription.
+    async fn server_info(&self) -> Result<String, ConnectionError> {
+        let reply = self.client.info::<Value>(Some(InfoKind::Server)).await;
+        let reply = reply.map_err(|error| closed(&error, &self.secrets))?;
+        Ok(String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).into_owned())
+    }
+}
+
+fn channel_names(channels: &[PubSubChannel]) -> Vec<String> {
+    channels.iter().map(PubSubChannel::to_string).collect()
+}
+
+impl PubSubConnection for RedisPubSubConnection {
+    fn subscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
+        Box::pin(async {
+            // fred does not wait for the subscription to be confirmed. The reply to a PING right
+            // behind it confirms it, or carries its error.
+            let (sent, answered) = tokio::join!(
+                self.client.subscribe(channel_names(channels)),
+                self.client.ping::<Value>(None)
+            );
+            sent.and(answered.map(drop)).map_err(|error| classify_error(&error, &self.secrets))
+        })
+    }
+
+    fn unsubscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
+        Box::pin(async {
+            let (sent, answered) = tokio::join!(
+                self.client.unsubscribe(channel_names(channels)),
+                self.client.ping::<Value>(None)
+            );
+            sent.and(answered.map(drop)).map_err(|error| classify_error(&error, &self.secrets))
+        })
+    }
+
+    fn next(&mut self) -> BoxFuture<'_, Result<Arc<str>, ConnectionError>> {
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                message = self.messages.recv() => match message {
+                    // A message that is not a string was not published by redlockd.
+                    Ok(message) => Ok(message.value.as_string().unwrap_or_default().into()),
+                    Err(lost) => Err(ConnectionError::Closed(lost.to_string().into())),
+                },
+                ended = &mut self.task => Err(ConnectionError::Closed(close_reason(ended, &self.secrets))),
+            }
+        })
+    }
+}
+
+/// Converts an error from the `fred` Redis client to a `ConnectionError`, which shows whether the
+/// connection is still usable.
+fn classify_error(error: &Error, secrets: &SecretMask) -> ConnectionError {
+    match error.kind() {
+        ErrorKind::IO
+        | ErrorKind::Canceled
+        | ErrorKind::Timeout
+        | ErrorKind::Protocol
+        | ErrorKind::Tls
+        | ErrorKind::Parse => closed(error, secrets),
+        _ => ConnectionError::Server(error_message(error, secrets)),
+    }
+}
+
+fn closed(error: &Error, secrets: &SecretMask) -> ConnectionError {
+    ConnectionError::Closed(error_message(error, secrets))
+}
+
+fn error_message(error: &Error, secrets: &SecretMask) -> Arc<str> {
+    format_error(&secrets.apply(error.details()))
+}

@@ -1,0 +1,149 @@
+//! Parses a server's replies to `INFO` and `CONFIG GET`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redlockd_engine::membership::ReplicationInfo;
+use redlockd_engine::nodes::membership_record::ANONYMOUS;
+
+use super::resp::{RespReply, RespValue};
+use crate::node::{ConnectionError, ServerInfo, ServerSettings};
+
+/// The Redis settings that the proxy reads with `CONFIG GET` when it connects to a server.
+pub(in crate::node) const SETTINGS: [&str; 5] = [
+    "maxmemory-policy",
+    "appendonly",
+    "appendfsync",
+    "no-appendfsync-on-rewrite",
+    "repl-backlog-ttl",
+];
+
+/// Returns the value of a field in a reply to `INFO`.
+pub(in crate::node) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    // A busy connection searches for several absent fields every 20 ms. Unlike the other searches,
+    // `contains` uses vector instructions.
+    if !info.contains(name) {
+        return None;
+    }
+
+    info.match_indices(name)
+        .filter(|(at, _)| *at == 0 || info.as_bytes()[at - 1] == b'\n')
+        .find_map(|(at, _)| info[at + name.len()..].lines().next()?.strip_prefix(':'))
+}
+
+/// Parses an `INFO` reply into the server's identity, role and settings. Fails if the server is not
+/// a Redis server.
+pub(in crate::node) fn parse_info(
+    info: &str,
+    settings: ServerSettings,
+) -> Result<ServerInfo, ConnectionError> {
+    let field = |name: &str| field(info, name);
+    if field("redis_mode").or(field("server_mode")) == Some("sentinel") {
+        return Err(ConnectionError::Closed(
+            "the server is a Sentinel; list all Sentinels and the service in one URL, as in \
+             redis+sentinel://s1:26379,s2:26379,s3:26379/mymaster"
+                .into(),
+        ));
+    }
+
+    let Some(version) = product_and_version(info) else {
+        return Err(ConnectionError::Closed(
+            "the INFO reply has no `redis_version` field; check that this is a Redis server".into(),
+        ));
+    };
+
+    let uptime = field("uptime_in_seconds");
+    let role = field("role");
+    let run_id = match field("run_id") {
+        Some(run_id) if !run_id.is_empty() && uptime.is_some() && role.is_some() => run_id,
+        _ => ANONYMOUS,
+    };
+
+    Ok(ServerInfo {
+        run_id: run_id.into(),
+        version: version.into(),
+        uptime: Duration::from_secs(uptime.and_then(|text| text.parse().ok()).unwrap_or_default()),
+        role: role.unwrap_or("master").into(),
+        cluster: field("cluster_enabled") == Some("1"),
+        loading: field("loading") == Some("1"),
+        replication: parse_replication(info),
+        settings: ServerSettings {
+            eviction: field("maxmemory_policy").map(Arc::from).or(settings.eviction),
+            ..settings
+        },
+    })
+}
+
+/// Returns a text such as `valkey 9.1.0`.
+fn product_and_version(info: &str) -> Option<String> {
+    // The other products also report the Redis version that they imitate.
+    ["valkey", "kvrocks", "dragonfly", "redis"].into_iter().find_map(|product| {
+        let version = field(info, &format!("{product}_version"))?;
+        Some(format!("{product} {version}"))
+    })
+}
+
+/// Extracts the replication ID and the replica state from an `INFO` reply.
+pub(in crate::node) fn parse_replication(info: &str) -> ReplicationInfo {
+    let field = |name: &str| field(info, name).unwrap_or_default();
+    let second = field("master_replid2");
+    let is_standalone =
+        matches!(field("role"), "" | "master") && matches!(field("connected_slaves"), "" | "0");
+    ReplicationInfo {
+        replid: field("master_replid").into(),
+        was_replica: !second.bytes().all(|b| b == b'0'),
+        has_others: !is_standalone,
+    }
+}
+
+/// Parses the `CONFIG GET` replies for `SETTINGS`.
+///
+/// The second result is `repl-backlog-ttl`. A refused or missing setting becomes `None`.
+pub(in crate::node) fn settings(
+    answers: impl Iterator<Item = RespReply>,
+) -> (ServerSettings, Option<Duration>) {
+    let mut values = answers.map(config_value);
+    let mut next = || values.next().flatten();
+    // In the order of `SETTINGS`.
+    let settings = ServerSettings {
+        eviction: next(),
+        append_only: next(),
+        fsync: next(),
+        no_fsync_on_rewrite: next(),
+    };
+    (settings, next().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs))
+}
+
+/// Returns the value in a reply to `CONFIG GET`, or `None` if the server refused or lacks the
+/// setting.
+pub(in crate::node) fn config_value(reply: RespReply) -> Option<Arc<str>> {
+    match reply {
+        Ok(RespValue::List(pair)) => match pair.as_slice() {
+            [_, RespValue::Bytes(value)] => Some(String::from_utf8_lossy(value).into()),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// Returns a string reply or the first entry of a list. Anything else counts as empty.
+pub(in crate::node) fn first_text(reply: &RespValue) -> &str {
+    match reply {
+        RespValue::Bytes(text) => str::from_utf8(text).unwrap_or_default(),
+        RespValue::List(entries) => entries.first().map_or("", first_text),
+        _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::field;
+
+    #[test]
+    fn a_field_matches_only_a_whole_name_at_the_start_of_a_line() {
+        let info =
+            "role:master\r\nold_max:1\r\nmax_policy:max:2\r\nmax\r\nmax:3\r\nempty:\r\nlast:4";
+        let found = ["role", "max", "empty", "last", "policy"].map(|name| field(info, name));
+        assert_eq!(found, [Some("master"), Some("3"), Some(""), Some("4"), None]);
+    }
+}
