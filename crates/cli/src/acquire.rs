@@ -10,11 +10,13 @@ use redlock_proto::{self as proto, proto_duration};
 use redlock_types::{clock, text};
 use tokio::time::Instant;
 
-use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
+use crate::error::unexpected_response;
+use crate::hold_lookup;
 use crate::json::{JsonObject, millis};
 use crate::lock_args::LockArgs;
 use crate::output::{self, WriteOutcome};
-use crate::{OutputFormat, hold_lookup};
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::holder::{hold_terms, other_holders, owner_label};
 

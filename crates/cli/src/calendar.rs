@@ -7,7 +7,8 @@ use jiff::civil::{Date, Time, Weekday};
 use jiff::tz::TimeZone;
 use jiff::{Error, SignedDuration, Timestamp, ToSpan};
 
-use crate::{CliError, ExitCode, wall_clock};
+use crate::wall_time::wall_clock;
+use crate::{CliError, ExitCode};
 
 /// The length of a calendar period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -8,7 +8,8 @@ use redlock_proto::ConfirmStoppedRequest;
 use redlock_proto::recovery_service_client::RecoveryServiceClient;
 use tonic::{Code, Status};
 
-use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::json::JsonObject;
 use crate::output;
 use redlockd_format::duration::{format_duration, from_proto};

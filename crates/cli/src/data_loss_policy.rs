@@ -6,7 +6,8 @@ use clap::Args;
 use redlock_proto::SetNodesRequest;
 use redlock_proto::settings_service_client::SettingsServiceClient;
 
-use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::REQUEST_TIMEOUT;
 use crate::json::JsonObject;
 
 /// Arguments of `redlockd nodes on-data-loss`.

@@ -8,7 +8,8 @@ use redlock_types::text;
 
 use super::table::{Alignment, Table, wrapped};
 use super::waits::{waiter_json, waiter_text};
-use super::{CliError, ClientArgs, ExitCode, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::error::unexpected_response;
 use crate::hold_lookup;
 use crate::json::{JsonObject, millis};
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};

@@ -14,7 +14,8 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::table::{Alignment, Table, wrapped};
-use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::json::{JsonObject, millis};
 use crate::output;
 

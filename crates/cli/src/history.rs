@@ -12,15 +12,15 @@ use redlock_client::address::Calls;
 use redlock_proto::history_request::Scope;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{HistoryEvent, HistoryEventKind, HistoryRequest, HistoryResponse, duration};
+use redlock_types::clock;
 use redlock_types::text;
 
 use super::table::{Alignment, Table};
-use super::{
-    CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, clock, day, time_of_day,
-    wall_clock,
-};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::json::JsonObject;
 use crate::output;
+use crate::wall_time::{day, time_of_day, wall_clock};
 use redlockd_format::history::{EventText, describe_event, kind_name};
 use redlockd_format::holder::owner_label;
 

@@ -11,7 +11,8 @@ use redlock_proto::{self as proto, proto_duration};
 use redlock_types::{clock, text};
 
 use super::acquire::{print_contended, send_acquire};
-use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::REQUEST_TIMEOUT;
 use crate::hold_lookup;
 use crate::json::JsonObject;
 use crate::lock_args::default_owner;

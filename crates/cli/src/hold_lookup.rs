@@ -12,7 +12,8 @@ use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState, WhoAmIRequest};
 
-use crate::{CliError, ClientArgs, OutputFormat, ServerOptions, retry};
+use crate::client_args::OutputFormat;
+use crate::{CliError, ClientArgs, ServerOptions, retry};
 use redlockd_format::duration::from_proto;
 
 /// Timeout for the request that looks up a lock's holder.

@@ -13,7 +13,8 @@ use redlock_types::text;
 use tonic::{Code, Status};
 
 use super::table::{Alignment, Table, wrapped};
-use super::{CliError, ClientArgs, ExitCode, OutputFormat};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::OutputFormat;
 use crate::json::JsonObject;
 use crate::output;
 use redlockd_format::duration::{format_proto_duration, from_proto};

@@ -9,12 +9,14 @@ use redlock_proto::{
 };
 
 use super::table::{Alignment, Table, wrapped};
-use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, wall_clock};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::confirm_primary_stopped::{self, ConfirmStoppedArgs};
 use crate::data_loss_policy::{self, OnDataLossArgs};
 use crate::json::{JsonObject, millis};
 use crate::output;
 use crate::settings::{SetNodesArgs, set_nodes};
+use crate::wall_time::wall_clock;
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::health::{loss_history, state_name, word};
 use redlockd_format::settings;

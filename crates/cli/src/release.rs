@@ -6,8 +6,10 @@ use clap::Args;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{ReleaseOutcome, ReleaseRequest, proto_duration};
 
-use super::{CliError, ClientArgs, ExitCode, LockIdArg, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::error::unexpected_response;
 use crate::json::JsonObject;
+use crate::lock_id_arg::LockIdArg;
 
 /// Arguments of `redlockd release`.
 #[derive(Args, Debug)]

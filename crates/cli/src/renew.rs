@@ -7,8 +7,10 @@ use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::renew_response::Outcome;
 use redlock_proto::{RenewRequest, duration, proto_duration};
 
-use super::{CliError, ClientArgs, ExitCode, LockIdArg, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::error::unexpected_response;
 use crate::json::JsonObject;
+use crate::lock_id_arg::LockIdArg;
 use redlockd_format::duration::format_duration;
 
 /// Arguments of `redlockd renew`.

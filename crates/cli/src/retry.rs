@@ -6,7 +6,8 @@ use redlock_client::address::Calls;
 use redlock_types::clock;
 use tonic::{Response, Status};
 
-use crate::{CliError, ClientArgs, ExitCode, OutputFormat, ServerOptions};
+use crate::client_args::OutputFormat;
+use crate::{CliError, ClientArgs, ExitCode, ServerOptions};
 
 /// How long to keep retrying a call.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,7 +7,8 @@ use redlock_proto::{Deleted, Ending, RevokeRequest, RevokedHolder};
 use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 
-use super::{CliError, ClientArgs, ExitCode, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::error::unexpected_response;
 use crate::json::JsonObject;
 use redlockd_format::duration::format_proto_duration;
 use redlockd_format::holder::{DROP_IN_NOTICE, owner_label};

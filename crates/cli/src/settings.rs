@@ -12,7 +12,8 @@ use redlock_proto::{
 };
 use tonic::{Code, Status};
 
-use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::json::JsonObject;
 use crate::output;
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};

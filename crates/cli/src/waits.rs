@@ -7,7 +7,8 @@ use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{Deadlock, DeadlockMember, ListWaitsRequest, Waiter, WaitingLine};
 use redlock_types::text;
 
-use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::json::JsonObject;
 use crate::output;
 use redlockd_format::duration::format_proto_duration;

@@ -11,7 +11,8 @@ use redlock_proto::{WatchEventKind, WatchRequest, WatchResponse};
 use redlock_types::{clock, text};
 use tonic::{Response, Status};
 
-use super::{CliError, ClientArgs, ExitCode, retry, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode, retry};
+use crate::error::unexpected_response;
 use crate::json::{JsonObject, millis};
 use crate::output::WriteOutcome;
 use redlockd_format::duration::format_proto_duration;

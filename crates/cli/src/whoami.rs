@@ -6,7 +6,8 @@ use clap::Args;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{WhoAmIRequest, WhoAmIResponse};
 
-use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::REQUEST_TIMEOUT;
 use crate::json::JsonObject;
 
 /// Arguments of `redlockd whoami`.

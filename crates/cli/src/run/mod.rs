@@ -18,7 +18,8 @@ use redlock_client::{AcquireError, Client, Contended, Lease, LockRequest, Releas
 use redlock_types::{clock, text};
 use tokio::time::Instant;
 
-use super::{CliError, ExitCode, ServerOptions, connect_error, with_flag_names};
+use super::{CliError, ExitCode, ServerOptions, connect_error};
+use crate::error::with_flag_names;
 use crate::lock_args::LockArgs;
 use crate::{hold_lookup, marker, output};
 use redlockd_format::duration::format_duration;

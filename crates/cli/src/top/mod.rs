@@ -8,7 +8,8 @@ use redlock_client::address::Calls;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{ListNodesRequest, ListWaitsRequest, OverviewRequest};
 
-use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::client_args::REQUEST_TIMEOUT;
 use crate::output::{self, WriteOutcome};
 
 mod dashboard;

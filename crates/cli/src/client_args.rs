@@ -1,0 +1,179 @@
+//! Sends a call to the first proxy that can serve it, and prints the result in the chosen format.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use futures::future::join_all;
+use redlock_client::address::{Calls, ConnectError, Proxy, reason};
+use redlock_types::clock;
+use tonic::{Response, Status};
+
+use crate::error::{CliError, ExitCode, connect_error};
+use crate::json::JsonObject;
+use crate::output::{self, WriteOutcome};
+use crate::server_options::ServerOptions;
+
+/// Time allowed for a proxy to answer a request. Any time spent waiting for a lock is added to it.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Connection and output options shared by the client commands.
+#[derive(Args, Clone, Debug)]
+pub struct ClientArgs {
+    #[command(flatten)]
+    pub(crate) servers: ServerOptions,
+    /// Output format; json prints one object per line, with durations in milliseconds
+    #[arg(global = true, short, long, value_enum, default_value = "text", value_name = "FORMAT")]
+    pub(crate) output: OutputFormat,
+}
+
+/// Output format selected with `--output`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum OutputFormat {
+    Text,
+    Json,
+}
+
+/// Delay between connection attempts while no proxy is reachable.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The number of refused rounds after which a waiting command prints the error.
+///
+/// A restart causes fewer, but a wrong TLS setting would otherwise go unreported for the whole wait.
+const REFUSALS_BEFORE_NOTE: u64 = 25;
+
+impl ClientArgs {
+    pub(crate) fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
+        let servers = self.servers.list();
+        let credentials = Arc::new(self.servers.credentials());
+        let proxies = servers.iter().map(|url| Proxy::parse(url, &credentials));
+        proxies.collect::<Result<Vec<_>, _>>().map_err(connect_error)
+    }
+
+    /// Connects to all proxies concurrently. Returns each address with its connection or error.
+    pub(crate) async fn connect_all(
+        &self,
+        timeout: Duration,
+    ) -> Result<Vec<(String, Result<Calls, String>)>, CliError> {
+        let proxies = self.proxies()?;
+        let connections =
+            proxies.iter().map(async |proxy| (proxy.to_string(), calls(proxy, timeout).await));
+        Ok(join_all(connections).await)
+    }
+
+    /// Connects to the first reachable proxy, retrying for up to `wait`. `timeout` applies to every
+    /// call on the connection.
+    pub(crate) async fn connect(
+        &self,
+        wait: Duration,
+        timeout: Duration,
+    ) -> Result<Calls, CliError> {
+        let proxies = self.proxies()?;
+        let ends = clock::now().checked_add(wait);
+
+        loop {
+            let mut failures = Vec::new();
+            for proxy in &proxies {
+                match calls(proxy, timeout).await {
+                    Ok(calls) => return Ok(calls),
+                    Err(why) => failures.push(format!("{proxy}: {why}")),
+                }
+            }
+
+            if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
+                return Err(connect_error(ConnectError::Unreachable(failures.join("; "))));
+            }
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    /// Sends a unary gRPC call to the first proxy that can serve it. Skips any proxy that has no
+    /// quorum or closes the connection.
+    pub(crate) async fn call<T>(
+        &self,
+        call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
+    ) -> Result<T, CliError> {
+        let (_, response) = self.call_from(0, Duration::ZERO, REQUEST_TIMEOUT, call).await?;
+        Ok(response)
+    }
+
+    /// Sends a unary call like [`Self::call`], but starts at the proxy with index `first`.
+    ///
+    /// Retries for up to `wait` while no proxy can serve it. Returns the index of the proxy that
+    /// served the call, and its response.
+    pub(crate) async fn call_from<T>(
+        &self,
+        first: usize,
+        wait: Duration,
+        timeout: Duration,
+        mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
+    ) -> Result<(usize, T), CliError> {
+        let proxies = self.proxies()?;
+        let ends = clock::now().checked_add(wait);
+        let mut refusals = 0;
+
+        loop {
+            let mut failures = Vec::new();
+            let mut first_refusal = None;
+            let rotated = proxies.iter().enumerate().cycle().skip(first).take(proxies.len());
+            for (index, proxy) in rotated {
+                let calls = match calls(proxy, timeout).await {
+                    Ok(calls) => calls,
+                    Err(why) => {
+                        failures.push(format!("{proxy}: {why}"));
+                        continue;
+                    }
+                };
+
+                match call(calls).await.map_err(CliError::from) {
+                    Ok(response) => return Ok((index, response.into_inner())),
+                    Err(error) if error.code == ExitCode::UNAVAILABLE => {
+                        first_refusal.get_or_insert(error);
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+
+            if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
+                let unreachable = || connect_error(ConnectError::Unreachable(failures.join("; ")));
+                return Err(first_refusal.unwrap_or_else(unreachable));
+            }
+
+            if let Some(refusal) = first_refusal {
+                refusals += 1;
+                if refusals == REFUSALS_BEFORE_NOTE {
+                    output::note(format_args!("retrying until --wait ends: {refusal}"));
+                }
+            }
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    pub(crate) fn try_print(
+        &self,
+        answer: JsonObject,
+        text: impl FnOnce() -> String,
+    ) -> Result<WriteOutcome, CliError> {
+        match self.output {
+            OutputFormat::Json => output::objects([answer.into()]),
+            OutputFormat::Text => output::lines(&text()),
+        }
+        .map_err(CliError::output)
+    }
+
+    /// Prints the result of an operation that has already taken effect, as text or JSON.
+    ///
+    /// A write error is reported on stderr. It does not change the exit code, because the exit code
+    /// also conveys the operation's result.
+    pub(crate) fn print(&self, answer: JsonObject, text: impl FnOnce() -> String) {
+        if let Err(error) = self.try_print(answer, text) {
+            output::note(error);
+        }
+    }
+}
+
+pub(crate) async fn calls(proxy: &Proxy, timeout: Duration) -> Result<Calls, String> {
+    let endpoint = proxy.endpoint()?.connect_timeout(Duration::from_secs(5)).timeout(timeout);
+    let channel = endpoint.connect().await.map_err(|error| reason(&error))?;
+    proxy.calls(channel)
+}

@@ -1,0 +1,196 @@
+//! The exit codes of the client commands, and their messages for failed calls.
+
+use std::fmt;
+
+use redlock_client::address::{ConnectError, reason};
+use redlock_types::tls_error::{self, TlsOptionNames};
+use tonic::{Code, Status, TimeoutExpired};
+use tonic_types::StatusExt;
+
+/// Process exit code of a client command. Codes from 64 to 77 follow `sysexits.h`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExitCode(pub u8);
+
+impl ExitCode {
+    /// The command succeeded.
+    pub const DONE: Self = Self(0);
+    /// Another client holds the lock, or the lease to renew, release or revoke is not held.
+    pub const CONFLICT: Self = Self(1);
+    /// The command line or one of its values is invalid.
+    pub const USAGE: Self = Self(64);
+    /// No proxy is reachable, or the proxy cannot serve the request now.
+    pub const UNAVAILABLE: Self = Self(69);
+    /// An internal error occurred, or the output could not be written.
+    pub const SOFTWARE: Self = Self(70);
+    /// The failure is temporary and the command can be retried later.
+    pub const TEMPORARY: Self = Self(75);
+    /// Authentication failed or permission was denied.
+    pub const NOT_ALLOWED: Self = Self(77);
+}
+
+/// A failed command's message for stderr and its exit code.
+#[derive(Debug)]
+pub struct CliError {
+    pub(crate) text: String,
+    /// Exit code for the process.
+    pub code: ExitCode,
+    /// The request field that the proxy rejected, if its status names one.
+    pub(crate) invalid_field: Option<String>,
+}
+
+impl fmt::Display for CliError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl CliError {
+    pub(crate) fn new(code: ExitCode, text: String) -> Self {
+        Self { text, code, invalid_field: None }
+    }
+
+    pub(crate) fn usage(text: impl Into<String>) -> Self {
+        Self::new(ExitCode::USAGE, text.into())
+    }
+
+    /// Creates an error for output that could not be written.
+    pub(crate) fn output(text: String) -> Self {
+        Self::new(ExitCode::SOFTWARE, text)
+    }
+}
+
+impl From<Status> for CliError {
+    fn from(status: Status) -> Self {
+        if let Some(text) = describe_transport_failure(&status) {
+            return Self::new(ExitCode::UNAVAILABLE, text);
+        }
+
+        let code = match status.code() {
+            Code::InvalidArgument => ExitCode::USAGE,
+            Code::Unavailable => ExitCode::UNAVAILABLE,
+            Code::ResourceExhausted | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => {
+                ExitCode::TEMPORARY
+            }
+            Code::Unauthenticated | Code::PermissionDenied => ExitCode::NOT_ALLOWED,
+            Code::FailedPrecondition => ExitCode::CONFLICT,
+            _ => ExitCode::SOFTWARE,
+        };
+        let text = format!("{}: {}", code_name(status.code()), with_flag_names(status.message()));
+        Self { text, code, invalid_field: invalid_field(&status) }
+    }
+}
+
+fn invalid_field(status: &Status) -> Option<String> {
+    let violations = status.get_details_bad_request()?.field_violations;
+    violations.into_iter().next().map(|violation| violation.field)
+}
+
+/// Describes a call that failed between this client and the proxy. Returns `None` for a timeout,
+/// and for a status that the proxy sent.
+fn describe_transport_failure(status: &Status) -> Option<String> {
+    // Tonic reports an HTML error page as a bad compression flag, without a typed error. Such a
+    // page means that an intermediary ended the call with an HTTP status.
+    if status.code() == Code::Internal && status.message().contains("compression flag") {
+        let text = "the response did not come from redlockd; check whether a load balancer or \
+            reverse proxy is closing long-running requests";
+        return Some(text.to_owned());
+    }
+
+    // A status with a source error comes from the local transport, not from the proxy.
+    let source = std::error::Error::source(status)?;
+    let why = reason(source);
+
+    // With TLS 1.3, a rejected client certificate is reported only after the handshake.
+    if let Some(remedy) = tls_error::remedy(&why, &TLS_FLAGS) {
+        return Some(format!("{why}; {remedy}"));
+    }
+
+    let mut causes = std::iter::successors(Some(source), |cause| cause.source());
+    let is_timeout = causes.any(|cause| cause.is::<TimeoutExpired>());
+    if matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal) && !is_timeout {
+        return Some(format!("the connection closed without a response ({why}); {CLOSED_REMEDY}"));
+    }
+    None
+}
+
+/// Replaces the API constant `TOKEN_REQUIREMENT_BEST_EFFORT` in a proxy's error message with the
+/// equivalent flag, `--best-effort-token`.
+pub(crate) fn with_flag_names(message: &str) -> String {
+    message
+        .replace(redlock_proto::TokenRequirement::BestEffort.as_str_name(), "--best-effort-token")
+}
+
+fn code_name(code: Code) -> String {
+    let mut name = String::new();
+    for character in format!("{code:?}").chars() {
+        if !name.is_empty() && character.is_uppercase() {
+            name.push('_');
+        }
+        name.extend(character.to_uppercase());
+    }
+    name
+}
+
+/// The advice in the error message for a server that accepts a connection and then closes it.
+const CLOSED_REMEDY: &str =
+    "use https:// for a proxy with TLS and http:// for one without, and check the proxy's log";
+
+const TLS_FLAGS: TlsOptionNames = TlsOptionNames {
+    ca: "--ca-file",
+    identity: "--cert-file and --key-file",
+    server_name: "--server-name",
+    plaintext_scheme: "http://",
+};
+
+/// Adds the remedy and the exit code to a connection error.
+#[doc(hidden)]
+pub fn connect_error(error: ConnectError) -> CliError {
+    match error {
+        ConnectError::Invalid(text) => CliError::usage(format!("--server {text}")),
+        ConnectError::Unreachable(_) => {
+            let error = error.to_string();
+            let text = match tls_error::remedy(&error, &TLS_FLAGS) {
+                Some(remedy) => format!("{error}; {remedy}"),
+                None if error.contains("reset by peer")
+                    || error.contains("connection was lost") =>
+                {
+                    format!("{error}; {CLOSED_REMEDY}")
+                }
+                None => format!(
+                    "{error}. Check that a proxy runs there, or pass its address with --server. \
+                     For local testing, `redlockd dev` starts one"
+                ),
+            };
+            CliError::new(ExitCode::UNAVAILABLE, text)
+        }
+    }
+}
+
+pub(crate) fn unexpected_response() -> CliError {
+    CliError::new(
+        ExitCode::SOFTWARE,
+        "the proxy sent a response that this client does not understand; check that the \
+            client and proxy versions match"
+            .to_owned(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_is_recognized_by_its_type() {
+        let timeout = Status::from_error(Box::new(TimeoutExpired(())));
+        assert_eq!(CliError::from(timeout).code, ExitCode::TEMPORARY);
+
+        let closed = Status::from_error("closed by timeout.example".into());
+        assert_eq!(CliError::from(closed).code, ExitCode::UNAVAILABLE);
+    }
+
+    #[test]
+    fn proxy_errors_recommend_flags() {
+        let error = CliError::from(Status::unavailable("Use TOKEN_REQUIREMENT_BEST_EFFORT"));
+        assert_eq!(error.text, "UNAVAILABLE: Use --best-effort-token");
+    }
+}

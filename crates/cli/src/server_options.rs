@@ -1,0 +1,80 @@
+//! The options that select the proxies and the credentials.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use redlock_client::address::Credentials;
+use redlock_types::text;
+
+const DEFAULT_SERVER: &str = "http://127.0.0.1:50051";
+
+/// Command-line options for proxy addresses and client credentials.
+#[derive(Args, Clone, Debug)]
+pub struct ServerOptions {
+    /// Proxy address (http://, https:// or unix:/path). With a comma-separated list, the first
+    /// proxy that can serve the request is used
+    #[arg(global = true, long = "server", env = "REDLOCKD_SERVER", hide_env_values = true, default_value = DEFAULT_SERVER, value_name = "URL")]
+    written: Vec<String>,
+    #[command(flatten)]
+    credentials: CredentialOptions,
+}
+
+/// Command-line options for TLS and authentication, which `redlockd-bench` also uses.
+#[doc(hidden)]
+#[derive(Args, Clone, Debug, Default)]
+pub struct CredentialOptions {
+    /// PEM file with the CA certificates used to verify https:// proxies [default: the system's
+    /// CAs]
+    #[arg(global = true, long, env = "REDLOCKD_CA_FILE", value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// PEM file with the client certificate, for proxies that require authentication
+    #[arg(global = true, long, env = "REDLOCKD_CERT_FILE", value_name = "FILE")]
+    cert_file: Option<PathBuf>,
+    /// PEM file with the private key of the client certificate
+    #[arg(
+        global = true,
+        long,
+        env = "REDLOCKD_KEY_FILE",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
+    key_file: Option<PathBuf>,
+    /// File with the bearer token, for proxies that require authentication
+    #[arg(
+        global = true,
+        long,
+        env = "REDLOCKD_TOKEN_FILE",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
+    token_file: Option<PathBuf>,
+    /// Host name to verify the proxy's certificate against [default: the host of --server]
+    #[arg(global = true, long, env = "REDLOCKD_SERVER_NAME", value_name = "NAME")]
+    server_name: Option<String>,
+}
+
+impl CredentialOptions {
+    /// Returns the client credentials and TLS settings.
+    pub fn credentials(&self) -> Credentials {
+        Credentials {
+            ca_file: self.ca_file.clone(),
+            cert_file: self.cert_file.clone(),
+            key_file: self.key_file.clone(),
+            token_file: self.token_file.clone(),
+            server_name: self.server_name.clone().filter(|name| !name.is_empty()),
+        }
+    }
+}
+
+impl ServerOptions {
+    pub(crate) fn credentials(&self) -> Credentials {
+        self.credentials.credentials()
+    }
+
+    pub(crate) fn list(&self) -> Vec<String> {
+        let servers: Vec<String> =
+            self.written.iter().flat_map(|list| text::entries(list)).map(str::to_owned).collect();
+        // The list may consist only of separators.
+        if servers.is_empty() { vec![DEFAULT_SERVER.to_owned()] } else { servers }
+    }
+}
