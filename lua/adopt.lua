@@ -15,6 +15,7 @@
 -- repeat.
 
 arity.D = 3
+runs_when_full.D = true
 operations.D = function(key, value, ttl, old)
   local stored = read(key)
   if stored == false then return as_downgraded('Z', key, value, ttl, old) end

@@ -1,9 +1,9 @@
 -- Runs a batch of operations on one node in a single call.
 --
--- The batch script joins portability.lua, listeners.lua, this file, the operation files and
--- batch_end.lua (see `node/wire/scripts.rs`). It handles everything that neither fast_release.lua
--- nor a plain SET does. Each operation file adds its functions to `operations` and their argument
--- counts to `arity`, under the operation's letter.
+-- The batch script joins portability.lua, listeners.lua, this file, two fast paths and
+-- batch_frame.lua, which encloses the operation files. It handles everything that neither
+-- fast_release.lua nor a plain SET does. Each operation file registers its functions in the tables
+-- of dispatch.lua.
 --
 -- KEYS   the membership record key, the token block ceiling key, then one key per operation
 -- ARGV   the run_id from the connection's probe
@@ -34,5 +34,3 @@ if reply.err then return {err = reply.err .. ' (TIME in a script)'} end
 -- The node's membership record. Resync operations check their recovery ID against it.
 local record = ''
 
--- Defined in lazy_init.lua. `helpers` caches the result of `lazy_init`.
-local lazy_init, helpers

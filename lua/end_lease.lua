@@ -15,6 +15,7 @@
 -- repeat.
 
 arity.r = 3
+runs_when_full.r = true
 operations.r = function(key, value, keeper, ms)
   local stored = read(key)
   local copy, left = find_copy(key, stored, value)

@@ -82,6 +82,7 @@ local function drop_moved_hold(key, stored, entry, version)
 end
 
 arity.o = 3
+runs_when_full.o = true
 operations.o = function(key, action, value, ms)
   local stored, version = read(key), string.match(action, '^moved (%d+)$')
   ms = tonumber(ms)
@@ -107,6 +108,7 @@ operations.i = function(key, from)
 end
 
 arity.g = 1
+runs_when_full.g = true
 operations.g = function(key, packed)
   local words = unpack_keys(packed)
   for at = 1, #words, 2 do

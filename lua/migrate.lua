@@ -23,6 +23,7 @@ local function refuses_copy(key, value)
 end
 
 arity.q = 4
+runs_when_full.q = true
 operations.q = function(key, value, ttl, bucket, old)
   if refuses_copy(key, value) then return 0 end
   local least = bucket ~= '' and base()
@@ -38,6 +39,7 @@ operations.q = function(key, value, ttl, bucket, old)
 end
 
 arity.h = 4
+runs_when_full.h = true
 operations.h = function(key, value, ttl, bucket, old)
   if refuses_copy(key, value) then return 0 end
   -- Read the base before writing, so that a node without counters grants nothing.

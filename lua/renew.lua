@@ -10,6 +10,7 @@
 -- is never shortened. Safe to repeat.
 
 arity.N = 2
+runs_when_full.N = true
 operations.N = function(key, value, ttl)
   local stored = read(key)
   if stored == nil then return 0 end

@@ -13,6 +13,7 @@
 -- repeat.
 
 arity.U = 2
+runs_when_full.U = true
 operations.U = function(key, value, old)
   local stored = read(key)
   local copy, left = find_copy(key, stored, old)

@@ -26,10 +26,6 @@
 --
 -- This is a script because another holder could take the key between a read and a write. All
 -- operations but J are safe to repeat.
---
--- `init_rare_operations` also spans the files that follow this one, and ends in batch_end.lua.
-
-function init_rare_operations()
 
 local now = now_ms()
 
@@ -209,6 +205,7 @@ local function renew_in_extended_set(key, value, ttl)
 end
 
 arity.P = 2
+runs_when_full.P = true
 operations.P = function(key, value, ttl)
   local renewed = renew_in_extended_set(key, value, ttl)
   if renewed then return renewed end
@@ -232,6 +229,7 @@ operations.P = function(key, value, ttl)
 end
 
 arity.Z = 3
+runs_when_full.Z = true
 operations.Z = function(key, value, ttl, old)
   local stored = read(key)
   if stored == nil then return 0 end

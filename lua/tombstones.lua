@@ -90,6 +90,7 @@ local function add_tombstones(key, members, ms, lock_keys)
 end
 
 arity.e = 3
+runs_when_full.e = true
 operations.e = function(key, members, ms, lock_keys)
   local ok, problem = pcall(add_tombstones, key, members, ms, lock_keys)
   if not ok and not is_denied(problem) then error(problem, 0) end

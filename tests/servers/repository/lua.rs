@@ -9,6 +9,19 @@ fn rust_sources_contain_no_lua() {
     }
 }
 
+/// Editors and linters read one file at a time, so no block may span two files.
+#[test]
+fn each_file_parses_alone() {
+    let lua = mlua::Lua::new();
+    let files = files(&root().join("lua"), &["lua"]);
+    assert!(files.len() > 5, "the test checked too little: {files:?}");
+
+    for file in files {
+        let parsed = lua.load(fs::read_to_string(&file).unwrap()).into_function();
+        assert!(parsed.is_ok(), "{}: {parsed:?}", file.display());
+    }
+}
+
 /// Most files are concatenated into one script, in which a later function would shadow an earlier
 /// one.
 #[test]

@@ -1,6 +1,6 @@
 //! Assembles the Lua scripts from the files in `lua/`.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 /// A Lua script with its SHA-1 hash.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct Scripts {
 impl Scripts {
     /// Builds the scripts, using `sha1` to compute their hashes.
     pub fn with_hasher(sha1: impl Fn(&str) -> String) -> Self {
-        let texts = [BATCH, FAST_RELEASE];
+        let texts = [BATCH.as_str(), FAST_RELEASE];
         #[cfg(feature = "mutants")]
         let texts = redlockd_engine::mutants::in_lua(texts);
         let [batch, free] = texts.map(|text| Script { text, hash: sha1(text).into() });
@@ -31,49 +31,74 @@ impl Scripts {
     }
 }
 
-const FAST_RELEASE: &str = concat!(
-    include_str!("../../../../../lua/portability.lua"),
-    include_str!("../../../../../lua/listeners.lua"),
-    include_str!("../../../../../lua/fast_release.lua"),
-    include_str!("../../../../../lua/events.lua"),
-    include_str!("../../../../../lua/fast_release_end.lua"),
-);
+/// Concatenates files of the `lua` directory.
+macro_rules! join_lua {
+    ($($file:literal),+ $(,)?) => {
+        concat!($(include_str!(concat!("../../../../../lua/", $file))),+)
+    };
+}
 
-const BATCH: &str = concat!(
-    include_str!("../../../../../lua/portability.lua"),
-    include_str!("../../../../../lua/listeners.lua"),
-    include_str!("../../../../../lua/batch.lua"),
-    include_str!("../../../../../lua/tokens.lua"),
-    include_str!("../../../../../lua/fast_renew.lua"),
-    include_str!("../../../../../lua/lazy_init.lua"),
-    include_str!("../../../../../lua/values.lua"),
-    include_str!("../../../../../lua/events.lua"),
-    include_str!("../../../../../lua/acquire.lua"),
-    include_str!("../../../../../lua/release.lua"),
-    include_str!("../../../../../lua/renew.lua"),
-    include_str!("../../../../../lua/inspect.lua"),
-    include_str!("../../../../../lua/scan.lua"),
-    include_str!("../../../../../lua/diagnostic_notes.lua"),
-    include_str!("../../../../../lua/designated_counter.lua"),
-    include_str!("../../../../../lua/token_block.lua"),
-    include_str!("../../../../../lua/membership_record.lua"),
-    include_str!("../../../../../lua/resync.lua"),
-    include_str!("../../../../../lua/quorum_counter.lua"),
-    include_str!("../../../../../lua/handover.lua"),
-    include_str!("../../../../../lua/adopt.lua"),
-    include_str!("../../../../../lua/shared_lock.lua"),
-    include_str!("../../../../../lua/slots.lua"),
-    include_str!("../../../../../lua/lease_copies.lua"),
-    include_str!("../../../../../lua/tombstones.lua"),
-    include_str!("../../../../../lua/repair.lua"),
-    include_str!("../../../../../lua/migrate.lua"),
-    include_str!("../../../../../lua/revoke.lua"),
-    include_str!("../../../../../lua/end_lease.lua"),
-    include_str!("../../../../../lua/holds.lua"),
-    include_str!("../../../../../lua/clock_step.lua"),
-    include_str!("../../../../../lua/migration_ballot.lua"),
-    include_str!("../../../../../lua/identity.lua"),
-    include_str!("../../../../../lua/permissions.lua"),
-    include_str!("../../../../../lua/write_probe.lua"),
-    include_str!("../../../../../lua/batch_end.lua"),
-);
+const FAST_RELEASE: &str = join_lua![
+    "portability.lua",
+    "listeners.lua",
+    "fast_release.lua",
+    "events.lua",
+    "fast_release_end.lua"
+];
+
+static BATCH: LazyLock<String> = LazyLock::new(|| {
+    BATCH_FRAME.replacen("-- #include rare operations", RARE_OPERATIONS, 1).replacen(
+        "-- #include common operations",
+        COMMON_OPERATIONS,
+        1,
+    )
+});
+
+/// The part of the batch script that every call runs.
+const BATCH_FRAME: &str = join_lua![
+    "portability.lua",
+    "listeners.lua",
+    "batch.lua",
+    "tokens.lua",
+    "fast_renew.lua",
+    "batch_frame.lua"
+];
+
+/// The files that a call runs unless the fast paths suffice. Each can use the locals of those
+/// before it.
+const COMMON_OPERATIONS: &str = join_lua![
+    "dispatch.lua",
+    "values.lua",
+    "events.lua",
+    "acquire.lua",
+    "release.lua",
+    "renew.lua",
+    "inspect.lua",
+    "scan.lua",
+    "diagnostic_notes.lua",
+    "designated_counter.lua",
+    "token_block.lua",
+    "membership_record.lua",
+    "resync.lua",
+    "quorum_counter.lua",
+    "handover.lua",
+    "adopt.lua"
+];
+
+/// The files that a call runs only if it needs one of them.
+const RARE_OPERATIONS: &str = join_lua![
+    "shared_lock.lua",
+    "slots.lua",
+    "lease_copies.lua",
+    "tombstones.lua",
+    "repair.lua",
+    "migrate.lua",
+    "revoke.lua",
+    "end_lease.lua",
+    "holds.lua",
+    "clock_step.lua",
+    "migration_ballot.lua",
+    "identity.lua",
+    "permissions.lua",
+    "write_probe.lua"
+];

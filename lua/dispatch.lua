@@ -1,18 +1,20 @@
--- Opens `lazy_init`, which defines the operations on first use. Its body spans all following files
--- and ends in batch_end.lua.
+-- Declares the tables in which the operation files register, and runs operations from them.
 --
 -- KEYS   none of its own
 -- ARGV   none of its own
 -- Reply  none of its own
 --
--- Redis runs the whole script on every call, and defining all operations takes longer than running
--- a few. Token requests and most renewals skip that cost. The helpers are local to `lazy_init`,
--- because each upvalue adds to the cost of creating a function. Safe to repeat.
+-- Operations run in order, each under pcall, so that one failure (out of memory, a forbidden
+-- command) does not affect the others. Safe to repeat if the operations are.
 
-function lazy_init()
+-- luacheck: globals reply, read globals args call key keys try
+-- The operation files use and set these locals.
+-- luacheck: ignore 211 221 231
 
-if helpers then return helpers end
-local operations, arity = {}, {}
+-- The tables are indexed by an operation's letter. `arity` has its number of arguments.
+-- `runs_when_full` is set if it also runs on a server that is out of memory. That is for operations
+-- which renew, adopt, downgrade or end a lease that is already held.
+local operations, arity, runs_when_full = {}, {}, {}
 local error_text, read, now_ms, last_holder, publish_event, publish_wake, init_rare_operations, run_operations
 local tombstone_key, has_tombstones, describe_ended = 'redlockd:ended', nil, nil
 
@@ -31,8 +33,7 @@ local function even_if_full(write, ...)
   return write(...)
 end
 
--- Returns the named operation. Most batches need none of those that shared_lock.lua and the later
--- files define.
+-- Returns the named operation. Most batches need none of the rare ones.
 local function operation_for(letter)
   if not operations[letter] then init_rare_operations() end
   return operations[letter]
@@ -53,5 +54,22 @@ end
 -- Returns this node's time at the start of the call, as Unix time in ms.
 function now_ms()
   return reply[1] * 1000 + math.floor(reply[2] / 1000)
+end
+
+-- Runs `count` operations of one type. Returns the index in ARGV at which the next run starts.
+function run_operations(letter, at, count)
+  local operation = operation_for(letter)
+  local width = arity[letter]
+  if runs_when_full[letter] then
+    local on_held_lease = operation
+    operation = function(...) return even_if_full(on_held_lease, ...) end
+  end
+
+  for i = key + 1, key + count do
+    local ok, entry = pcall(operation, keys[i], args[at], args[at + 1], args[at + 2], args[at + 3])
+    reply[i + 2] = ok and entry or error_text(entry)
+    at = at + width
+  end
+  return at
 end
 
