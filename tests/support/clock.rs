@@ -1,11 +1,19 @@
-//! Lets a test step the wall clock of a Redis server, through an `LD_PRELOAD` library.
+//! Controls the wall clock of a Redis server, through an `LD_PRELOAD` library.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::LazyLock;
 
 static LIBRARY: LazyLock<String> = LazyLock::new(|| super::preload::compile("clock"));
+
+/// Keeps steps of the host's wall clock from reaching `server`. Has no effect outside Linux.
+pub(super) fn isolate_from_host(server: &mut Command) {
+    if cfg!(target_os = "linux") {
+        server.env("LD_PRELOAD", &*LIBRARY);
+    }
+}
 
 /// Handle to one server's wall clock. The library built from `clock.c` reads the clock offset from
 /// a memory-mapped file that this type writes.

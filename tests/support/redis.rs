@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 
 use super::platform::{redis_cli_command, redis_server_program};
 use super::ports::MAX_START_ATTEMPTS;
-use super::{Process, TEST_TIMEOUT, free_port, node_names, redis_cli};
+use super::{Process, TEST_TIMEOUT, clock, free_port, node_names, redis_cli};
 
 /// Redis options that fsync every write before replying, as used for the designated counter.
 pub const DURABLE: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
@@ -272,6 +272,7 @@ fn launch(
     environment: &[(String, String)],
 ) -> Process {
     let mut command = Command::new(program);
+    clock::isolate_from_host(&mut command);
     command.envs(environment.iter().map(|(name, value)| (name, value)));
     command
         .args([
