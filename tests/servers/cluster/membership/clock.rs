@@ -6,6 +6,8 @@ use super::*;
 use crate::support::background_load::BackgroundLoad;
 use crate::support::clock::FakeWallClock;
 
+const RIVAL_ATTEMPTS: usize = 25;
+
 /// Stores a lease on only three of five nodes, then steps the clocks of `stepped` of them past its
 /// expiry.
 ///
@@ -15,14 +17,13 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     let clocks: Vec<FakeWallClock> = (0..5).map(|_| FakeWallClock::new()).collect();
     let nodes =
         clocks.iter().map(|clock| Redis::start_with_env(&[], &[], clock.environment())).collect();
-    let Deployment { cluster, proxy: holder } =
-        Deployment::on(nodes).patient().flags(&max_ttl_flags("30s")).start().await;
+    let Deployment { cluster, proxy: holder } = Deployment::on(nodes).patient().start().await;
     let rival = cluster.proxy().start().await;
 
     cluster.nodes[3].pause();
     cluster.nodes[4].pause();
     let sent = Instant::now();
-    let request = || proto::AcquireRequest { ttl: seconds(30), ..request_for("orders/42") };
+    let request = || proto::AcquireRequest { ttl: seconds(300), ..request_for("orders/42") };
     let held = granted(&mut holder.client().await, request()).await;
     let valid_until = sent + std_duration(held.served_for) + std_duration(held.validity);
 
@@ -47,21 +48,18 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     load.wait_for_more_grants(21).await;
 
     for clock in &clocks[..stepped] {
-        clock.set_offset(40_000_000);
+        clock.set_offset(400_000_000);
     }
     for node in &cluster.nodes[..stepped] {
         assert_eq!(node.pttl("orders/42"), None, "the step must expire the key");
     }
 
-    let mut attempts = 0;
     let mut client = rival.client().await;
-    while Instant::now() + std::time::Duration::from_secs(2) < valid_until && attempts < 25 {
+    for attempt in 1..=RIVAL_ATTEMPTS {
         let grant = try_acquire(&mut client, request()).await;
-        assert!(Instant::now() < valid_until, "the lease expired during attempt {attempts}");
-        assert!(grant.is_none(), "two holders after {attempts} attempts");
-        attempts += 1;
+        assert!(Instant::now() < valid_until, "the lease expired during attempt {attempt}");
+        assert!(grant.is_none(), "two holders after attempt {attempt}");
     }
-    assert!(attempts > 20, "{attempts} attempts only");
 
     for node in 0..stepped {
         for proxy in [&holder, &rival] {
@@ -73,7 +71,9 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
 
     load.wait_for_more_grants(21).await;
     let grants = load.end().await;
-    println!("{stepped} clocks stepped: {attempts} attempts refused during {grants} other grants");
+    println!(
+        "{stepped} clocks stepped: {RIVAL_ATTEMPTS} attempts refused during {grants} other grants"
+    );
     assert_eq!(rival.nodes().await.voting as usize, 5 - stepped);
 }
 
