@@ -24,8 +24,11 @@ use super::commands::{call, check_commands, overwrites_shared_locks};
 use super::foreign_keys;
 use crate::config::Config;
 
-/// Timeout for each step of one server's inspection.
+/// Timeout for each step of a nearby server's inspection.
 pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The round trips that extend the timeout of each step after the first, for a distant server.
+const ROUND_TRIPS_PER_STEP: u32 = 6;
 
 /// How long to wait for a test notification when checking that Redis pub/sub works.
 ///
@@ -64,7 +67,7 @@ pub(super) async fn inspect_server(
     votes: bool,
     placement: &mut Option<DiscoveredPrimary>,
 ) -> Result<Inspection, OpenError> {
-    let (connection, probe, probe_duration) = within_timeout(async {
+    let (connection, probe, probe_duration) = within_timeout(INSPECT_TIMEOUT, async {
         let connection = node.open().await?;
         let started = SystemEnv.now();
         let probe = connection.probe().await;
@@ -76,23 +79,25 @@ pub(super) async fn inspect_server(
         }
     })
     .await?;
+    let step_timeout = INSPECT_TIMEOUT + probe_duration * ROUND_TRIPS_PER_STEP;
 
     // A replica or a Redis Cluster member would redirect the commands.
     let mut refused = Vec::new();
     if is_standalone_primary(&probe) {
         connection.set_only_node(config.nodes.addresses.len() == 1);
-        refused = within_timeout(check_commands(&*connection, config, votes)).await?;
+        refused = within_timeout(step_timeout, check_commands(&*connection, config, votes)).await?;
     }
 
     let inspection = inspect_connection(&*connection, label, config, votes, probe, refused);
-    let (mut server, mut observed) = within_timeout(inspection.map(Ok::<_, OpenError>)).await?;
+    let (mut server, mut observed) =
+        within_timeout(step_timeout, inspection.map(Ok::<_, OpenError>)).await?;
     // Use the faster of two samples, so that one pause of this host causes no finding.
     server.round_trip = server.round_trip.min(probe_duration);
 
     // Check pub/sub only if the commands passed, because one refusal often causes others.
     if votes && observed.is_some() && server.refused.is_empty() {
         // The timeout starts after the wait for other servers' checks.
-        let check = within_timeout(check_notifications(node, &*connection, config));
+        let check = within_timeout(step_timeout, check_notifications(node, &*connection, config));
         match one_subscriber_at_a_time(check).await {
             Ok(problem) => server.refused.extend(problem.map(str::to_owned)),
             Err(why) => server
@@ -107,15 +112,14 @@ pub(super) async fn inspect_server(
     Ok((server, observed))
 }
 
-/// Runs `check` for at most `INSPECT_TIMEOUT`, counted from the first poll.
+/// Runs `check` for at most `limit`, counted from the first poll.
 async fn within_timeout<T, E: Into<OpenError>>(
+    limit: Duration,
     check: impl Future<Output = Result<T, E>>,
 ) -> Result<T, OpenError> {
-    match timeout(INSPECT_TIMEOUT, check).await {
+    match timeout(limit, check).await {
         Ok(outcome) => outcome.map_err(Into::into),
-        Err(_) => {
-            Err(OpenError::other(format!("no response within {} s", INSPECT_TIMEOUT.as_secs())))
-        }
+        Err(_) => Err(OpenError::other(format!("no response within {} s", limit.as_secs()))),
     }
 }
 

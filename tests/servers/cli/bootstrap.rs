@@ -1,5 +1,8 @@
 //! Tests that `redlockd bootstrap` initializes a new cluster and refuses one that has lost data.
 
+use std::time::Duration;
+
+use crate::support::fault_gate::{FaultGate, GateFaults};
 use crate::support::*;
 
 fn bootstrap(cluster: &Cluster, wait: &str) -> CommandOutput {
@@ -102,4 +105,20 @@ async fn each_group_is_left_unchanged_until_its_last_server_responds() {
         granted(&mut proxy.client().await, request_for("eu/a")).await;
         assert!(groups[1].nodes.iter().any(|node| !node.keys().is_empty()), "eu/ has its route");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
+async fn bootstrap_succeeds_at_a_round_trip_of_900_ms() {
+    let node = Redis::start(&[]);
+    // The gate delays each piece of a long request, so cache the scripts first.
+    redlockd().args(["check", "--nodes-urls", &node.url()]).output().unwrap();
+    let gate = FaultGate::in_front_of(node.port).await;
+    gate.set(GateFaults { delay: Duration::from_millis(450), ..Default::default() });
+
+    let mut command = redlockd();
+    command.args(["bootstrap", "--wait", "2m", "--nodes-urls", &gate.url()]);
+    command.args(["--nodes-timeout", "3s"]);
+    let output = CommandOutput::from(command.output().unwrap());
+    assert_eq!(output.code, 0, "{}", output.stderr);
 }
