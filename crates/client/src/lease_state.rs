@@ -56,6 +56,9 @@ pub(super) struct LeaseState {
     /// Instant at which the lease reaches its maximum hold time (`max_hold`), or `None` if it has
     /// no limit.
     max_hold_deadline: Option<Instant>,
+    /// The part of the TTL that had passed when the grant arrived. The proxy counts `max_hold` from
+    /// the start of the TTL, so it stops renewing this much earlier.
+    grant_delay: Duration,
     status: watch::Sender<LeaseStatus>,
 }
 
@@ -77,7 +80,11 @@ impl LeaseState {
             risk: None,
             lost: None,
         });
-        Self { name, token, slot, max_hold_deadline, status }
+        Self { name, token, slot, max_hold_deadline, grant_delay: Duration::ZERO, status }
+    }
+
+    pub(super) fn with_grant_delay(self, grant_delay: Duration) -> Self {
+        Self { grant_delay, ..self }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -171,7 +178,8 @@ impl LeaseState {
 
     fn ends_at_max_hold(&self, state: &LeaseStatus) -> bool {
         // The proxy's drift margin makes the last grant end slightly before the maximum hold.
-        let margin = if state.risk.is_none() { state.notice } else { Duration::ZERO };
+        let margin =
+            if state.risk.is_none() { state.notice + self.grant_delay } else { Duration::ZERO };
         self.max_hold_deadline
             .is_some_and(|deadline| deadline.saturating_duration_since(state.valid_until) <= margin)
     }

@@ -161,6 +161,9 @@ impl LockStateMachine {
         entry.period_end = entry.options.lock.min_hold.and_then(|period| now.checked_add(period));
         let max_hold_deadline =
             entry.options.lock.max_hold.and_then(|max_hold| now.checked_add(max_hold));
+        let ttl = entry.options.lock.ttl.min(entry.options.lock.max_hold.unwrap_or(Duration::MAX));
+        let grant_delay = ttl.saturating_sub(end.saturating_duration_since(now));
+
         let lock_id = LockId::new(&granted.lock_id);
         let state = LeaseState::new(
             entry.options.lock.name.clone(),
@@ -170,7 +173,8 @@ impl LockStateMachine {
             max_hold_deadline,
             lock_id,
             end,
-        );
+        )
+        .with_grant_delay(grant_delay);
 
         let defect = if token.is_none() && !entry.options.lock.best_effort_token {
             Some("the proxy granted the lock without the required fencing token")

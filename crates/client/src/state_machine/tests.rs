@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use inbound::{CANCELLED, RESOURCE_EXHAUSTED, UNAVAILABLE};
 use outbound::MAX_ADOPTING;
 use proptest::prelude::*;
@@ -13,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use crate::command::AcquireResult;
 use crate::command::LockOptions;
-use crate::outcome::LockId;
+use crate::outcome::{LockId, LossReason};
 
 use super::*;
 
@@ -856,6 +857,29 @@ fn loss_reported_by_adoption_is_final() {
     assert_eq!(harness.machine.next_unary_release().map(|(id, _)| id), Some(id));
     harness.machine.on_unary_release_done(harness.now, id, Ok(ReleaseOutcome::NotHeld));
     assert!(harness.machine.is_idle());
+}
+
+#[test]
+fn only_a_lease_that_the_proxy_has_limited_ends_with_max_hold() {
+    for (max_hold, reason) in
+        [(ms(8_000), LossReason::MaxHold), (ms(20_000), LossReason::NotRenewed)]
+    {
+        let mut harness = Harness::connected(true);
+        let options = AcquireOptions {
+            lock: LockOptions { max_hold: Some(max_hold), ..lock_options() },
+            ..harness.options(Duration::ZERO)
+        };
+        let (_, mut reply_rx) = harness.acquire(options);
+        let (seq, _) = harness.expect_acquire();
+
+        let slow_grant_validity_ms = 7_000;
+        harness.receive(seq, granted(seq, "rl1_a", slow_grant_validity_ms));
+        let state = reply_rx.try_recv().unwrap().unwrap();
+
+        assert!(state.is_lost(state.valid_until()));
+        let lost = state.wait_for(|status| status.lost.clone()).now_or_never().unwrap();
+        assert_eq!(lost.reason, reason);
+    }
 }
 
 #[test]
