@@ -18,6 +18,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -139,10 +140,18 @@ pub trait Connection: Send + Sync {
         None
     }
 
+    /// Returns the planner that probes the server and runs this connection's batches. With `None`,
+    /// the link can neither read `INFO` fields nor control the checks for data loss.
+    #[doc(hidden)]
+    #[inline]
+    fn planner(&self) -> Option<&pipeline::PipelinePlanner> {
+        None
+    }
+
     /// Returns a field of the `INFO` reply that [`Connection::probe`] read first.
     #[doc(hidden)]
-    fn info_field(&self, _name: &str) -> Option<&str> {
-        None
+    fn info_field(&self, name: &str) -> Option<&str> {
+        self.planner()?.info_field(name)
     }
 
     /// Records that the server has passed all checks, and that the connection is about to be used.
@@ -160,27 +169,39 @@ pub trait Connection: Send + Sync {
     /// unknown.
     #[doc(hidden)]
     fn backlog_ttl(&self) -> Option<Duration> {
-        None
+        *self.planner()?.backlog_ttl.lock()
     }
 
     /// Makes the next call check for a failover and for evicted keys.
     ///
     /// The check runs even if the server has no replica and no eviction policy.
     #[doc(hidden)]
-    fn request_data_loss_check(&self) {}
+    fn request_data_loss_check(&self) {
+        if let Some(planner) = self.planner() {
+            planner.request_data_loss_check();
+        }
+    }
 
     /// Sets whether later calls only log evictions, instead of invalidating the membership record.
     #[doc(hidden)]
-    fn tolerate_evictions(&self, _is_tolerated: bool) {}
+    fn tolerate_evictions(&self, is_tolerated: bool) {
+        if let Some(planner) = self.planner() {
+            planner.monitor.tolerate_evictions(is_tolerated);
+        }
+    }
 
     /// Sets whether the node list in effect has no other node.
     #[doc(hidden)]
-    fn set_only_node(&self, _is_only_node: bool) {}
+    fn set_only_node(&self, is_only_node: bool) {
+        if let Some(planner) = self.planner() {
+            planner.is_only_node.store(is_only_node, Ordering::Relaxed);
+        }
+    }
 
     /// Returns the server's latest `evicted_keys` statistic, or `None` if it has reported none.
     #[doc(hidden)]
     fn evicted_keys(&self) -> Option<u64> {
-        None
+        self.planner()?.monitor.evicted_keys()
     }
 
     /// Returns whether [`Connection::call_overlapping`] may be used while other calls are in

@@ -31,7 +31,7 @@ use super::socket::RedisConnection;
 use super::{accepted_passwords, stream, tcp_connect};
 pub use crate::hash::sha1;
 use crate::node::address::{ServerAddress, Transport};
-use crate::node::pipeline::data_loss_detection::SharedDataLossState;
+use crate::node::pipeline::SharedDataLossState;
 use crate::node::wire::database_events::{DatabaseFilter, scripts_for};
 use crate::node::wire::resp::format_error;
 use crate::node::wire::scripts::Scripts;

@@ -8,14 +8,11 @@
 
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use redlock_types::text;
-use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use rustls::ClientConfig;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
@@ -26,12 +23,11 @@ use super::socket_state::SocketState;
 use super::stream::{self, AsyncStream};
 use super::{accepted_passwords, dns_watch};
 use crate::node::address::{Location, ServerAddress, Transport};
-use crate::node::pipeline::data_loss_detection::{DataLossDetector, SharedDataLossState};
-use crate::node::pipeline::{CommandTransport, PipelinePlanner};
-use crate::node::wire::resp::{self, RespReply, RespValue, format_error};
+use crate::node::pipeline::{CommandTransport, PipelinePlanner, SharedDataLossState};
+use crate::node::wire::resp::{self, RespReply};
 use crate::node::wire::scripts::Scripts;
 use crate::node::wire::secret_mask::SecretMask;
-use crate::node::wire::server_info::{SETTINGS, field, parse_info, settings};
+use crate::node::wire::server_info::field;
 use crate::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, OpenError, Operation,
     ServerInfo,
@@ -46,12 +42,9 @@ pub struct RedisConnection {
     pub(super) calls: tokio::sync::Mutex<()>,
     pub(super) planner: PipelinePlanner,
     slot: Option<GatewaySlot>,
-    backlog_ttl: Mutex<Option<Duration>>,
     /// The peer address of a TCP connection to a fixed address.
     peer: Option<SocketAddr>,
     endpoint: Option<Arc<str>>,
-    /// The server's first reply to `INFO`.
-    info: Arc<OnceLock<String>>,
     dns_watch: Option<AbortOnDropHandle<()>>,
     /// The password with which the connection was opened.
     password: Arc<str>,
@@ -100,7 +93,7 @@ impl RedisConnection {
             return;
         }
 
-        let info = self.info.clone();
+        let info = self.planner.info.clone();
         let state = self.state.clone();
         self.dns_watch = Some(AbortOnDropHandle::new(spawn_boxed(async move {
             let run_id = || field(info.get()?, "run_id").map(Arc::from);
@@ -126,10 +119,8 @@ impl RedisConnection {
             calls: tokio::sync::Mutex::new(()),
             planner,
             slot,
-            backlog_ttl: Mutex::default(),
             peer: None,
             endpoint: None,
-            info: Arc::default(),
             dns_watch: None,
             password: Arc::default(),
             password_watch: None,
@@ -158,7 +149,7 @@ impl RedisConnection {
     /// Sets the state for detecting failovers and evictions, which all connections to this Redis
     /// address share.
     pub(super) fn with_endpoint(mut self, endpoint: Arc<SharedDataLossState>) -> Self {
-        self.planner.monitor = DataLossDetector::new(endpoint);
+        self.planner.share_data_loss_state(endpoint);
         self
     }
 
@@ -222,56 +213,13 @@ impl RedisConnection {
         Err(refusal)
     }
 
-    /// Reads the server's identity, role and settings.
-    ///
-    /// `serves_slot` means that the node is a Redis Cluster hash slot. The result then does not
-    /// report cluster mode, which would make the server unusable.
+    /// Runs [`PipelinePlanner::probe`] after the earlier calls have finished.
     pub(super) async fn read_server_info(
         &self,
         serves_slot: bool,
     ) -> Result<ServerInfo, ConnectionError> {
         let _call = self.calls.lock().await;
-        let answers = self.exchange(1 + SETTINGS.len(), |out| {
-            resp::write_command(out, &["INFO"]);
-            for setting in SETTINGS {
-                resp::write_command(out, &["CONFIG", "GET", setting]);
-            }
-        });
-        let mut answers = answers.await?.into_iter();
-
-        let info = match answers.next() {
-            Some(Ok(RespValue::Bytes(info))) => {
-                let info = String::from_utf8_lossy(&info);
-                info.lines().map(|line| text::visible(line).into_owned() + "\n").collect::<String>()
-            }
-            Some(Err(error)) => return Err(ConnectionError::Server(format_error(&error))),
-            _ => {
-                return Err(ConnectionError::Closed(
-                    "the server's reply to the Redis INFO command is not a string; check that this is a Redis server".into(),
-                ));
-            }
-        };
-
-        let (settings, backlog_ttl) = settings(answers);
-        *self.backlog_ttl.lock() = backlog_ttl;
-        let mut probe = parse_info(&info, settings)?;
-        if *probe.run_id == *ANONYMOUS && !self.planner.is_lock_node {
-            return Err(ConnectionError::Closed(
-                "the INFO reply lacks run_id, role or uptime_in_seconds, which a counter server \
-                 needs; remove fencing.url"
-                    .into(),
-            ));
-        }
-
-        probe.cluster &= !serves_slot;
-        probe.run_id = self.planner.bind_run_id(probe.run_id);
-        self.planner.on_probe(&probe);
-        self.info.get_or_init(|| info.clone());
-
-        if probe.unusable_reason().is_none() {
-            self.planner.monitor.on_info(&info)?;
-        }
-        Ok(probe)
+        self.planner.probe(self, serves_slot).await
     }
 }
 
@@ -314,28 +262,9 @@ impl Connection for RedisConnection {
         self.endpoint.clone()
     }
 
-    fn info_field(&self, name: &str) -> Option<&str> {
-        field(self.info.get()?, name)
-    }
-
-    fn backlog_ttl(&self) -> Option<Duration> {
-        *self.backlog_ttl.lock()
-    }
-
-    fn evicted_keys(&self) -> Option<u64> {
-        self.planner.monitor.evicted_keys()
-    }
-
-    fn tolerate_evictions(&self, is_tolerated: bool) {
-        self.planner.monitor.tolerate_evictions(is_tolerated);
-    }
-
-    fn set_only_node(&self, is_only_node: bool) {
-        self.planner.is_only_node.store(is_only_node, Ordering::Relaxed);
-    }
-
-    fn request_data_loss_check(&self) {
-        self.planner.request_data_loss_check();
+    #[inline]
+    fn planner(&self) -> Option<&PipelinePlanner> {
+        Some(&self.planner)
     }
 
     fn call<'a>(

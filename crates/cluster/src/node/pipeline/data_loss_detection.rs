@@ -41,7 +41,8 @@ pub(super) const STATISTICS_READS: usize = 3;
 /// The failover and eviction detection state of one Redis address. All connections to that address
 /// share it.
 #[derive(Debug, Default)]
-pub(in crate::node) struct SharedDataLossState {
+#[non_exhaustive]
+pub struct SharedDataLossState {
     /// The address, for logs.
     label: String,
     checks_eviction: bool,
@@ -52,7 +53,8 @@ pub(in crate::node) struct SharedDataLossState {
 }
 
 impl SharedDataLossState {
-    pub(in crate::node) fn new(label: String, checks_eviction: bool) -> Arc<Self> {
+    /// Creates the state of the address `label`. Without `checks_eviction`, evictions are ignored.
+    pub fn new(label: String, checks_eviction: bool) -> Arc<Self> {
         Arc::new(Self { label, checks_eviction, may_fail_over: AtomicBool::new(false) })
     }
 }

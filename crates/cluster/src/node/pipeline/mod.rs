@@ -35,8 +35,9 @@
 
 use std::future::Future;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlockd_engine::mutant;
@@ -53,12 +54,15 @@ use super::{
 use acquire_transaction::{
     AcquireTransaction, AcquireTransactionState, TransactionSupport, bucket_of,
 };
+#[doc(hidden)]
+pub use data_loss_detection::SharedDataLossState;
 use data_loss_detection::{DataLossDetector, STATISTICS_READS};
 
 mod acquire_transaction;
 mod batch_progress;
-pub(super) mod data_loss_detection;
+mod data_loss_detection;
 mod merged_tombstones;
+mod probe;
 #[cfg(test)]
 mod tests;
 
@@ -87,6 +91,10 @@ pub struct PipelinePlanner {
     /// The counter server has no membership record, and its ACL might forbid `MGET`.
     pub(super) is_lock_node: bool,
     pub(super) monitor: DataLossDetector,
+    /// The server's first reply to `INFO`.
+    pub(super) info: Arc<OnceLock<String>>,
+    /// The server's `repl-backlog-ttl`, or `None` if it is unknown.
+    pub(super) backlog_ttl: Mutex<Option<Duration>>,
     /// Whether the node list in effect has no other node.
     pub(super) is_only_node: AtomicBool,
     /// Whether the server is a gateway to several shards, of which `INFO` and `TIME` describe any.
@@ -118,6 +126,8 @@ impl PipelinePlanner {
             scripts,
             is_lock_node,
             monitor: DataLossDetector::default(),
+            info: Arc::default(),
+            backlog_ttl: Mutex::default(),
             is_only_node: AtomicBool::new(false),
             is_sharded: false,
             has_watchers: AtomicBool::new(false),
@@ -147,6 +157,12 @@ impl PipelinePlanner {
     #[doc(hidden)]
     pub fn request_data_loss_check(&self) {
         self.monitor.request_check();
+    }
+
+    /// Sets the state that all connections to this Redis address share. Call this before the probe.
+    #[doc(hidden)]
+    pub fn share_data_loss_state(&mut self, state: Arc<SharedDataLossState>) {
+        self.monitor = DataLossDetector::new(state);
     }
 
     fn is_opaque(&self) -> bool {

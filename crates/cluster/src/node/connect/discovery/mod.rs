@@ -6,7 +6,6 @@
 //! membership record decides whether the new server may vote.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 
@@ -14,8 +13,7 @@ use super::current_server::CurrentServer;
 use super::socket::RedisConnection;
 use crate::node::address::ServerAddress;
 use crate::node::address::topology::Topology;
-use crate::node::pipeline::CommandTransport;
-use crate::node::pipeline::data_loss_detection::SharedDataLossState;
+use crate::node::pipeline::{CommandTransport, PipelinePlanner, SharedDataLossState};
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Op,
@@ -226,28 +224,9 @@ impl Connection for DiscoveredConnection {
         })
     }
 
-    fn info_field(&self, name: &str) -> Option<&str> {
-        self.socket.info_field(name)
-    }
-
-    fn backlog_ttl(&self) -> Option<Duration> {
-        self.socket.backlog_ttl()
-    }
-
-    fn evicted_keys(&self) -> Option<u64> {
-        self.socket.evicted_keys()
-    }
-
-    fn tolerate_evictions(&self, is_tolerated: bool) {
-        self.socket.tolerate_evictions(is_tolerated);
-    }
-
-    fn set_only_node(&self, is_only_node: bool) {
-        self.socket.set_only_node(is_only_node);
-    }
-
-    fn request_data_loss_check(&self) {
-        self.socket.request_data_loss_check();
+    #[inline]
+    fn planner(&self) -> Option<&PipelinePlanner> {
+        Some(&self.socket.planner)
     }
 
     fn call<'a>(
