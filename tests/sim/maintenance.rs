@@ -229,7 +229,7 @@ impl Operator {
             Incident::Eviction => {
                 for site in old.iter().copied() {
                     Fault::Delete { site }.inject(world).await;
-                    shared.state().sites[site].replication.evicted_keys += 1;
+                    shared.state().sites[site].server.evict("cache entry");
                 }
                 self.switch(&self.promote(&old, self.copy(&old)));
             }
@@ -282,7 +282,6 @@ impl Operator {
             let sites = &mut self.world.shared.state().sites;
             sites[*old].replication = ReplicationState {
                 follows: Some(sites[*new].server.probe().replication.replid),
-                evicted_keys: sites[*old].replication.evicted_keys,
                 ..sites[*new].replication.clone()
             };
         }

@@ -86,20 +86,28 @@ async fn flushed_server(stage: ScenarioDriver) {
     require_rollout(&stage).await;
 }
 
-/// Replaces the proxy with one that asks for `resume` and for a higher `max_ttl`.
+/// Evicts the announcements for 15 s.
+async fn keep_evicting(stage: &ScenarioDriver) {
+    for _ in 0..30 {
+        stage.world.delete_keys(0, "redlockd:in-use:");
+        stage.world.shared.state().sites[0].server.evict("cache entry");
+        stage.wait(500).await;
+    }
+}
+
+/// Replaces the proxy with one that asks for `resume`, and then with one that has a higher `max_ttl`.
 async fn evicting_server(stage: ScenarioDriver) {
     let world = &stage.world;
+    stage.restart_with_resume(0);
+    keep_evicting(&stage).await;
+    stage.require("`resume` despite evictions", has_policy(&stage, 0, Resume));
+
+    // Under `wait`, the recovery from an eviction would store the higher limit without a rollout.
     let has_old_limit = || world.record_at(0).is_some_and(|it| it.max_ttl_ms == MAX_TTL_MS);
     world.proxy(0).kill();
     world.shared.state().resuming_proxies.insert(RESUMING);
     world.add_proxy_with_max_ttl(Ttl::LONGEST);
-
-    for _ in 0..30 {
-        world.delete_keys(0, "redlockd:in-use:");
-        world.shared.state().sites[0].replication.evicted_keys += 1;
-        stage.wait(500).await;
-    }
-    stage.require("`resume` despite evictions", has_policy(&stage, RESUMING, Resume));
+    keep_evicting(&stage).await;
     stage.require("the old max_ttl during evictions", has_old_limit());
 
     stage.eventually("the new max_ttl", || !has_old_limit()).await;

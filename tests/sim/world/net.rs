@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use rand::seq::IndexedRandom as _;
-use redlockd_cluster::node::pipeline::{self, PipelinePlanner};
+use redlockd_cluster::node::pipeline::{self, PipelinePlanner, SharedDataLossState};
 use redlockd_cluster::node::wire::resp::{self, RespReply};
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Node,
@@ -113,26 +113,19 @@ impl ConnectionState {
     }
 }
 
-enum RequestBody {
-    Probe(oneshot::Sender<Result<ServerInfo, ConnectionError>>),
-    Commands(Commands, oneshot::Sender<Result<Vec<RespReply>, ConnectionError>>),
-}
-
 /// The Redis commands of one round trip.
-struct Commands {
-    request: Vec<u8>,
-    /// The operations that the commands implement.
-    batch: Arc<Vec<Operation>>,
-}
-
 struct Request {
     arrives: RunTime,
-    work: RequestBody,
+    commands: Vec<u8>,
+    /// The operations that the commands implement, or `None` for a probe.
+    batch: Option<Arc<Vec<Operation>>>,
+    reply_to: oneshot::Sender<Vec<RespReply>>,
 }
 
 struct Reply {
     arrives: RunTime,
-    send: Box<dyn FnOnce() + Send>,
+    answers: Vec<RespReply>,
+    reply_to: oneshot::Sender<Vec<RespReply>>,
 }
 
 /// The `Node` implementation through which one proxy connects to one simulated server.
@@ -142,6 +135,7 @@ pub struct SimNode {
     pub proxy: usize,
     pub site: usize,
     pub gate: ProcessState,
+    pub data_loss: Arc<SharedDataLossState>,
 }
 
 impl Node for SimNode {
@@ -291,7 +285,7 @@ impl SimNode {
     /// Returns the server to which this node's hostname currently resolves.
     fn server(&self) -> Self {
         let site = self.shared.state().dns[self.proxy][self.site];
-        Self { shared: self.shared.clone(), gate: self.gate.clone(), site, proxy: self.proxy }
+        Self { site, ..self.clone() }
     }
 
     fn line(&self) -> NetworkRoute {
@@ -347,19 +341,15 @@ impl SimNode {
         };
 
         let (replies, outbox) = mpsc::unbounded_channel();
-        let node = Self { shared: self.shared.clone(), gate: self.gate.clone(), ..*self };
-        tokio::spawn(deliver_replies(
-            Self { shared: self.shared.clone(), gate: self.gate.clone(), ..*self },
-            wire.clone(),
-            outbox,
-        ));
-        tokio::spawn(serve(node, wire.clone(), inbox, replies));
+        tokio::spawn(deliver_replies(self.clone(), wire.clone(), outbox));
+        tokio::spawn(serve(self.clone(), wire.clone(), inbox, replies));
 
         let votes = !self.shared.state().sites[self.site].is_counter;
         let placement = self.shared.state().placement(self.site);
         let shared = self.shared.clone();
         let gate = self.gate.clone();
-        let planner = PipelinePlanner::new(fake_redis::scripts(), votes);
+        let mut planner = PipelinePlanner::new(fake_redis::scripts(), votes);
+        planner.share_data_loss_state(self.data_loss.clone());
         Some(SimConnection {
             placement,
             shared,
@@ -398,8 +388,8 @@ async fn serve(
     replies: mpsc::UnboundedSender<Reply>,
 ) {
     let shared = &node.shared;
-    while let Some(request) = inbox.recv().await {
-        shared.time.until(request.arrives).await;
+    while let Some(Request { arrives, commands: request, batch, reply_to }) = inbox.recv().await {
+        shared.time.until(arrives).await;
         node.requests_pass().await;
         sleep_past(shared, || shared.state().sites[wire.site].paused_until).await;
 
@@ -412,12 +402,12 @@ async fn serve(
             return;
         }
 
-        let send: Box<dyn FnOnce() + Send> = match request.work {
-            RequestBody::Probe(answer) => {
-                let probe = shared.state().sites[wire.site].server.probe();
-                Box::new(move || drop(answer.send(Ok(probe))))
+        let answers = match batch {
+            None => {
+                let host = &mut shared.state().sites[wire.site];
+                host.server.answer(host.wall_clock(shared.now()), &request)
             }
-            RequestBody::Commands(Commands { request, batch }, answer) => {
+            Some(batch) => {
                 let fails = node.line().fails_one_in;
                 // Model a script that is killed, or that hits an error that `pcall` cannot catch.
                 let breaks = fails > 0 && shared.one_in(fails);
@@ -459,14 +449,14 @@ async fn serve(
                     }
                     answers.extend(redis_host::execute(shared, &wire, &batch, rest, breaks));
                 }
-                Box::new(move || drop(answer.send(Ok(answers))))
+                answers
             }
         };
 
         if cuts > 0 && shared.one_in(cuts) {
             wire.cut(shared, &node.gate, "connection reset on the way back");
         }
-        let _ = replies.send(Reply { arrives: shared.now() + node.delay(), send });
+        let _ = replies.send(Reply { arrives: shared.now() + node.delay(), answers, reply_to });
     }
 }
 
@@ -485,6 +475,12 @@ fn command_ends(request: &[u8]) -> Vec<usize> {
         match &request[end..end + length] {
             b"*1\r\n$5\r\nMULTI\r\n" => in_transaction = true,
             b"*1\r\n$4\r\nEXEC\r\n" => in_transaction = false,
+            // The two sections are independent, so a split between them would add no new order.
+            b"*2\r\n$4\r\nINFO\r\n$5\r\nstats\r\n"
+                if request[..end].ends_with(b"replication\r\n") =>
+            {
+                ends.pop();
+            }
             _ => {}
         }
         end += length;
@@ -504,7 +500,7 @@ async fn deliver_replies(
         node.replies_pass().await;
         node.gate.wait_until_running(node.shared.time).await;
         if !wire.cut.load(Ordering::Relaxed) {
-            (reply.send)();
+            let _ = reply.reply_to.send(reply.answers);
         }
     }
 }
@@ -530,35 +526,18 @@ impl SimConnection {
             state.history.uninformed_restarts.extend(restart);
         }
     }
-
-    /// Sends a request. The returned future never completes if the reply is lost.
-    fn send<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(oneshot::Sender<Result<T, ConnectionError>>) -> RequestBody,
-    ) -> BoxFuture<'static, Result<T, ConnectionError>> {
-        let (answer, answered) = oneshot::channel();
-        if !self.gate.is_dead() && !self.wire.cut.load(Ordering::Relaxed) {
-            let line = self.shared.state().routes[self.wire.proxy][self.wire.site];
-            let arrives = self.shared.now() + delay(&self.shared, line);
-            let _ = self.requests.send(Request { arrives, work: work(answer) });
-        }
-        Box::pin(async move {
-            match answered.await {
-                Ok(outcome) => outcome,
-                Err(_) => std::future::pending().await,
-            }
-        })
-    }
 }
 
 impl Connection for SimConnection {
     fn probe(&self) -> BoxFuture<'_, Result<ServerInfo, ConnectionError>> {
-        let answered = self.send(RequestBody::Probe);
         Box::pin(async {
-            let probe = answered.await?;
-            self.planner.on_probe(&probe);
-            Ok(probe)
+            let serves_slot = self.placement.as_ref().is_some_and(|placement| placement.is_slot);
+            self.planner.probe(&CallTransport { end: self, batch: None }, serves_slot).await
         })
+    }
+
+    fn planner(&self) -> Option<&PipelinePlanner> {
+        Some(&self.planner)
     }
 
     forward_to_execute!();
@@ -581,7 +560,7 @@ impl Connection for SimConnection {
                 return Err(ConnectionError::Server("dropped by the simulated network".into()));
             }
             let owned = batch.iter().map(|op| (*op).clone()).collect();
-            let transport = CallTransport { end: self, batch: Arc::new(owned) };
+            let transport = CallTransport { end: self, batch: Some(Arc::new(owned)) };
             self.record_counter_restarts(batch);
 
             let replies = self.planner.execute(&transport, batch, course).await?;
@@ -589,10 +568,6 @@ impl Connection for SimConnection {
             replies.replies.iter().for_each(|reply| seen.on_reply(self.wire.proxy, reply));
             Ok(replies)
         })
-    }
-
-    fn evicted_keys(&self) -> Option<u64> {
-        Some(self.shared.state().sites[self.wire.site].replication.evicted_keys)
     }
 
     fn placement(&self) -> Option<&DiscoveredPrimary> {
@@ -624,17 +599,10 @@ impl Connection for SimConnection {
                 info = (host.up || host.replication.follows.is_some())
                     .then(|| host.info(self.shared.now()));
             };
-            SimNode { shared, gate, site, proxy: self.wire.proxy }.round_trip(read).await;
+            let proxy = self.wire.proxy;
+            SimNode { shared, gate, site, proxy, data_loss: Arc::default() }.round_trip(read).await;
             info
         })
-    }
-
-    fn backlog_ttl(&self) -> Option<Duration> {
-        Some(Duration::from_secs(3_600))
-    }
-
-    fn request_data_loss_check(&self) {
-        self.planner.request_data_loss_check();
     }
 
     fn allows_overlap(&self) -> bool {
@@ -658,7 +626,7 @@ impl Connection for SimConnection {
 /// The transport for one call, which sends each of its round trips as a separate message.
 struct CallTransport<'a> {
     end: &'a SimConnection,
-    batch: Arc<Vec<Operation>>,
+    batch: Option<Arc<Vec<Operation>>>,
 }
 
 impl pipeline::CommandTransport for CallTransport<'_> {
@@ -667,12 +635,23 @@ impl pipeline::CommandTransport for CallTransport<'_> {
         _: usize,
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> Result<Vec<RespReply>, ConnectionError> {
-        let mut request = Vec::new();
-        write(&mut request);
-        let batch = self.batch.clone();
-        self.end
-            .send(move |answer| RequestBody::Commands(Commands { request, batch }, answer))
-            .await
+        let SimConnection { shared, gate, wire, requests, .. } = self.end;
+        let mut commands = Vec::new();
+        write(&mut commands);
+
+        let (reply_to, reply) = oneshot::channel();
+        if !gate.is_dead() && !wire.cut.load(Ordering::Relaxed) {
+            let line = shared.state().routes[wire.proxy][wire.site];
+            let arrives = shared.now() + delay(shared, line);
+            let _ =
+                requests.send(Request { arrives, commands, batch: self.batch.clone(), reply_to });
+        }
+
+        match reply.await {
+            Ok(answers) => Ok(answers),
+            // The reply is lost.
+            Err(_) => std::future::pending().await,
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, WorkerConnections};
 use redlockd_cluster::metrics::{Metrics, Registry};
 use redlockd_cluster::node::link::{LinkConfig, LinkObserver, NodeLink};
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
+use redlockd_cluster::node::pipeline::SharedDataLossState;
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_engine::keyspace::multi_key::{self, KeyToLock};
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
@@ -217,7 +218,8 @@ impl GroupBuilder<'_> {
         let site = self.first + offset;
         let shared = self.world.shared.clone();
         let gate = self.gate.clone();
-        let node = Box::new(SimNode { shared, proxy: self.number, site, gate });
+        let data_loss = SharedDataLossState::new(format!("n{site}"), seat.is_some());
+        let node = Box::new(SimNode { shared, proxy: self.number, site, gate, data_loss });
 
         // The counter has no node index.
         let index = if seat.is_some() { index } else { 0 };

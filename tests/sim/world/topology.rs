@@ -28,7 +28,6 @@ pub struct ReplicationState {
     pub previous_replid: Arc<str>,
     pub second_offset: i64,
     pub backlog_start: i64,
-    pub evicted_keys: u64,
     /// The `config-epoch` under which Sentinel names the server as the primary.
     pub config_epoch: u64,
 }
@@ -49,9 +48,8 @@ impl RedisHost {
         let state = &self.replication;
         let role = if state.follows.is_some() { "slave" } else { "master" };
         let replid = state.follows.as_ref().unwrap_or(&probe.replication.replid);
-        let ReplicationState {
-            previous_replid, second_offset, backlog_start, evicted_keys, ..
-        } = state;
+        let ReplicationState { previous_replid, second_offset, backlog_start, .. } = state;
+        let evicted_keys = self.server.evicted_keys();
         format!(
             "run_id:{}\nserver_time_usec:{}\nevicted_keys:{evicted_keys}\nrole:{role}\n\
              master_replid:{replid}\nmaster_replid2:{previous_replid}\n\

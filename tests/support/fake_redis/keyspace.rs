@@ -6,6 +6,7 @@ use redlockd_cluster::node::NodeTimestamp;
 use redlockd_cluster::node::wire::resp::RespValue;
 
 use super::glob;
+use super::info::Statistics;
 
 /// The fields and values of a Redis hash.
 pub type HashFields = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -130,8 +131,9 @@ pub struct Keyspace {
     pub published: Vec<Published>,
     /// Whether `maxmemory` is reached.
     pub full: bool,
-    /// The number of evictions that `INFO` reports to scripts.
-    pub evicted_keys: u64,
+    pub statistics: Statistics,
+    /// Whether `INFO` fails in scripts.
+    pub forbids_info: bool,
     /// Whether `PUBLISH` fails with an ACL error.
     pub forbids_publish: bool,
     /// The server's time, which is constant while a script runs.
@@ -153,7 +155,8 @@ impl Default for Keyspace {
             subscribers: BTreeMap::new(),
             published: Vec::new(),
             full: false,
-            evicted_keys: 0,
+            statistics: Statistics::default(),
+            forbids_info: false,
             forbids_publish: false,
             now,
             has_written: false,
@@ -208,13 +211,16 @@ impl Keyspace {
             return Err("OOM command not allowed when used memory > 'maxmemory'.".to_owned());
         }
 
+        self.statistics.commands += 1;
         self.has_written |= *writes;
         run(self, &words[1..])
     }
 
-    fn info(&mut self, _: &[Vec<u8>]) -> CommandResult {
-        let statistics = format!("# Stats\r\nevicted_keys:{}\r\n", self.evicted_keys);
-        Ok(CommandReply::Bulk(statistics.into_bytes()))
+    fn info(&mut self, words: &[Vec<u8>]) -> CommandResult {
+        if self.forbids_info {
+            return Err("ERR This Redis command is not allowed from script".to_owned());
+        }
+        Ok(CommandReply::Bulk(self.statistics.section(&words[0]).into_bytes()))
     }
 
     fn live(&mut self, key: &str) -> Option<&mut KeyEntry> {

@@ -35,11 +35,11 @@ pub fn scripts() -> Arc<Scripts> {
     INTERPRETER.with(|interpreter| interpreter.scripts.clone())
 }
 
-/// Returns the SHA-1 hash of a script's source.
-pub fn hash(text: &str) -> String {
+/// Returns the SHA-1 hash of a precompiled script's source, or `None` for any other script.
+pub fn hash(text: &str) -> Option<String> {
     let known = scripts();
     let known = [&known.batch, &known.free].into_iter().find(|script| script.text == text);
-    known.map_or_else(|| sha1(text), |script| script.hash.to_string())
+    known.map(|script| script.hash.to_string())
 }
 
 /// Runs the production script with the given hash.
@@ -56,32 +56,35 @@ pub fn run(data: &mut Keyspace, hash: &str, keys: &[Vec<u8>], args: &[Vec<u8>]) 
         (_, 1) => 2,
         (_, _) => 1,
     };
-    data.begin_script(half);
-    let answered = with_interpreter(data, |interpreter| {
+    with_interpreter(data, half, |interpreter| {
         interpreter.run(&interpreter.compiled[which], keys, args)
-    });
-    if data.end_script() { Err("ERR Error running script: half way".to_owned()) } else { answered }
-}
-
-/// Runs an arbitrary script with arguments and no keys.
-pub fn eval(data: &mut Keyspace, script: &str, args: &[&[u8]]) -> ScriptResult {
-    data.begin_script(0);
-    with_interpreter(data, |interpreter| {
-        let script = interpreter.lua.load(script).set_name("@user_script").into_function()?;
-        interpreter.run(&script, &[], &args.iter().map(|arg| arg.to_vec()).collect::<Vec<_>>())
     })
 }
 
+/// Compiles and runs a script, such as the eviction check.
+pub fn eval(data: &mut Keyspace, script: &str, keys: &[Vec<u8>], args: &[Vec<u8>]) -> ScriptResult {
+    // An aborted eviction check stops just before or after it has invalidated the record.
+    let half = 7;
+    with_interpreter(data, half, |interpreter| {
+        let script = interpreter.lua.load(script).set_name("@user_script").into_function()?;
+        interpreter.run(&script, keys, args)
+    })
+}
+
+/// Runs one script. If scripts are set to fail, it fails after `half` commands.
 fn with_interpreter(
     data: &mut Keyspace,
+    half: usize,
     work: impl FnOnce(&Interpreter) -> Result<ScriptResult>,
 ) -> ScriptResult {
-    INTERPRETER.with(|interpreter| {
+    data.begin_script(half);
+    let answered = INTERPRETER.with(|interpreter| {
         interpreter.data.swap(&RefCell::new(std::mem::take(data)));
         let reply = work(interpreter);
         *data = interpreter.data.take();
         reply.unwrap()
-    })
+    });
+    if data.end_script() { Err("ERR Error running script: half way".to_owned()) } else { answered }
 }
 
 impl Interpreter {

@@ -6,6 +6,7 @@
 
 pub mod connection;
 mod glob;
+mod info;
 mod keyspace;
 mod lua;
 
@@ -14,6 +15,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
+pub use info::EvictionPolicy;
+use info::Statistics;
 pub use keyspace::{KeyChange, Published};
 use keyspace::{KeyEntry, Keys, Keyspace, RedisValue};
 use redlockd_cluster::node::pipeline::{CommandTransport, PipelinePlanner};
@@ -42,6 +45,10 @@ pub struct Server {
     pub forbids_config: bool,
     /// Whether `INFO` lacks the `run_id`.
     pub is_anonymous: bool,
+    /// Whether `INFO` lacks the replication IDs, as behind a gateway.
+    pub hides_replid: bool,
+    /// The policy that `INFO` reports. Only [`Self::evict`] evicts keys.
+    pub eviction_policy: EvictionPolicy,
 }
 
 /// Returns the production scripts, which are hashed once per thread.
@@ -64,6 +71,8 @@ impl Server {
             has_replica: false,
             forbids_config: false,
             is_anonymous: false,
+            hides_replid: false,
+            eviction_policy: EvictionPolicy::NoEviction,
         }
     }
 
@@ -160,13 +169,10 @@ impl Server {
 
     fn command(&mut self, words: &[Vec<u8>]) -> RespReply {
         if words[0] == b"INFO" {
-            let replid2 = self.replid2.as_deref().unwrap_or("0");
-            let replicas = u8::from(self.has_replica);
-            let info = format!(
-                "role:master\r\nconnected_slaves:{replicas}\r\nmaster_replid:{}\r\nmaster_replid2:{replid2}\r\n",
-                self.replid
-            );
-            return Ok(RespValue::Bytes(info.into_bytes().into()));
+            return Ok(self.info(words.get(1).map(Vec::as_slice)));
+        }
+        if words[0] == b"CONFIG" {
+            return self.config(&String::from_utf8_lossy(&words[2]));
         }
 
         let by_hash = words[0] == b"EVALSHA";
@@ -177,7 +183,9 @@ impl Server {
         let name = String::from_utf8_lossy(&words[1]).into_owned();
         let keys: usize = String::from_utf8_lossy(&words[2]).parse().unwrap();
         let (keys, args) = words[3..].split_at(keys);
-        let hash = if by_hash { name } else { lua::hash(&name) };
+        let Some(hash) = (if by_hash { Some(name.clone()) } else { lua::hash(&name) }) else {
+            return lua::eval(&mut self.data, &name, keys, args).map_err(Arc::from);
+        };
         if by_hash && !self.scripts.contains(&hash) {
             return Err("NOSCRIPT No matching script. Please use EVAL.".into());
         }
@@ -194,7 +202,8 @@ impl Server {
         args: &[&[u8]],
     ) -> Result<RespValue, String> {
         self.data.begin(now);
-        lua::eval(&mut self.data, script, args)
+        let args = Vec::from_iter(args.iter().map(|arg| arg.to_vec()));
+        lua::eval(&mut self.data, script, &[], &args)
     }
 
     /// Returns the keys that exist at `now`, sorted, as `(key, value, expiry)`.
@@ -259,6 +268,7 @@ impl Server {
         self.run_id = run_id.to_owned();
         (self.replid, self.replid2) = (run_id.to_owned(), None);
         self.scripts.clear();
+        self.reset_statistics();
     }
 
     fn replication(&self) -> ReplicationInfo {
@@ -301,9 +311,24 @@ impl Server {
         self.data.full = full;
     }
 
-    /// Sets the number of evictions that `INFO` reports to scripts.
-    pub fn set_evicted_keys(&mut self, count: u64) {
-        self.data.evicted_keys = count;
+    /// Deletes `key` and counts an eviction. A missing key stands for another application's.
+    pub fn evict(&mut self, key: &str) {
+        self.delete(key);
+        self.data.statistics.evicted_keys += 1;
+    }
+
+    pub fn evicted_keys(&self) -> u64 {
+        self.data.statistics.evicted_keys
+    }
+
+    /// Runs `CONFIG RESETSTAT`.
+    pub fn reset_statistics(&mut self) {
+        self.data.statistics = Statistics::default();
+    }
+
+    /// Sets whether `INFO` fails in scripts, as on Redis Enterprise.
+    pub fn forbid_info_in_scripts(&mut self, is_forbidden: bool) {
+        self.data.forbids_info = is_forbidden;
     }
 
     /// Sets whether `PUBLISH` fails with an ACL error.
