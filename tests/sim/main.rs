@@ -20,6 +20,7 @@ mod client_responses;
 mod counters;
 mod deployments;
 mod distant;
+mod evictions;
 mod fairness;
 mod faults;
 mod healing;

@@ -1,11 +1,12 @@
 //! Runs the randomized simulation for many seeds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use redlockd_engine::membership::FencingCounterKind;
 
+use crate::evictions;
 use crate::faults::SevereFault;
 use crate::oracle::history::{History, ObservedEventKind, RunTotals};
 use crate::oracle::{Assumptions, Violation, overlaps, stale_writes_accepted};
@@ -52,6 +53,7 @@ pub struct RunStatistics {
     moved: u64,
     /// The number of runs with overlapping leases.
     overlapping: u64,
+    events: BTreeSet<String>,
     pub failed: Vec<(u64, &'static str, String)>,
     /// One CSV line per run: hash, grants, failed acquires, rejected stale writes and faults.
     seeds: BTreeMap<(u64, &'static str), String>,
@@ -89,6 +91,7 @@ impl RunStatistics {
         self.overlaps += overlaps;
         self.overlapping += u64::from(overlaps > 0);
         self.moved += judged.history.moved;
+        self.events.extend(judged.events.iter().cloned());
 
         if let Some(violation) = judged.violations.first() {
             self.failed.push((seed, kind, violation.to_string()));
@@ -148,6 +151,8 @@ pub enum RunVariant {
     Maintenance,
     /// A run with a total data loss, a wrong address or a wrong flag, from which every proxy must heal.
     Healing,
+    /// A run on servers that evict keys, under either data loss policy.
+    Evictions,
 }
 
 /// The run variant with only baseline faults.
@@ -161,6 +166,7 @@ impl RunVariant {
             Self::StrayProxy => crate::stray_proxy::random(seed, counter, verbose),
             Self::Maintenance => crate::maintenance::random(seed, counter, verbose),
             Self::Healing => crate::healing::random(seed, counter, verbose),
+            Self::Evictions => evictions::random(seed, counter, verbose),
             Self::Deployments => crate::deployments::random(seed, counter, verbose),
         }
     }
@@ -170,6 +176,7 @@ impl RunVariant {
 pub fn run_one(seed: u64, counter: FencingCounterKind, variant: RunVariant) -> RunResult {
     std::panic::catch_unwind(|| variant.run(seed, counter, false)).unwrap_or_else(|_| RunResult {
         history: History::default(),
+        events: BTreeSet::new(),
         violations: vec![Violation { invariant: "panic", what: "see above".to_owned() }],
     })
 }
@@ -321,12 +328,12 @@ fn every_guarantee_holds_during_prefix_migrations() {
 }
 
 /// Runs seeds of `variant` and requires that all pass, or replays one if `SIM_BREAKS` is `name`.
-fn check_variant(variant: RunVariant, name: &str) {
+fn check_variant(variant: RunVariant, name: &str) -> RunStatistics {
     if let Some(seed) = env_number("SIM_SEED") {
         if std::env::var("SIM_BREAKS").is_ok_and(|breaks| breaks == name) {
             replay(seed, variant);
         }
-        return;
+        return RunStatistics::default();
     }
 
     let sum = run_some(wanted_seeds().div_ceil(MIGRATION_DIVISOR), variant);
@@ -342,6 +349,7 @@ fn check_variant(variant: RunVariant, name: &str) {
         sum.busy,
         sum.runs
     );
+    sum
 }
 
 #[test]
@@ -357,6 +365,14 @@ fn every_correct_proxy_heals() {
 #[test]
 fn maintenance_keeps_the_guarantees_of_each_policy() {
     check_variant(RunVariant::Maintenance, "maintenance");
+}
+
+#[test]
+fn evictions_keep_the_guarantees_of_each_policy() {
+    let sum = check_variant(RunVariant::Evictions, "evictions");
+    if sum.runs >= evictions::SETUPS * COUNTER_KINDS.len() as u64 {
+        assert_eq!(sum.events, evictions::expected_events());
+    }
 }
 
 /// Seeds 14 and 70 reload a stale file in a partition, and seed 83 beside a wrong DNS answer. Seed
@@ -428,7 +444,8 @@ fn every_guarantee_holds_while_the_deployment_changes() {
 fn quarantine_and_tokens_protect_against_severe_faults() {
     if let Some(seed) = env_number("SIM_SEED") {
         let breaks = std::env::var("SIM_BREAKS").unwrap_or_default();
-        if ["moves", "deployment", "stray", "maintenance", "healing"].contains(&breaks.as_str()) {
+        let variants = ["moves", "deployment", "stray", "maintenance", "healing", "evictions"];
+        if variants.contains(&breaks.as_str()) {
             return;
         }
 
@@ -487,6 +504,6 @@ fn a_seed_always_produces_the_same_history() {
     // A new thread has its own Lua interpreter.
     assert_eq!(here, std::thread::spawn(hashes).join().unwrap());
 
-    let different: std::collections::BTreeSet<&String> = here.iter().collect();
+    let different: BTreeSet<&String> = here.iter().collect();
     assert_eq!(different.len(), here.len());
 }

@@ -1,7 +1,9 @@
 //! Executes one simulated run: starts clients, injects faults, waits for cleanup and checks the
 //! history.
 
+use std::collections::BTreeSet;
 use std::future::Future;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +35,8 @@ const RETRY_ALLOWANCE: Duration = Duration::from_secs(10);
 pub struct RunResult {
     pub history: History,
     pub violations: Vec<Violation>,
+    /// The events of the run that a coverage assertion requires.
+    pub events: BTreeSet<String>,
 }
 
 /// The cluster, workload and faults that a seed selects.
@@ -246,7 +250,7 @@ pub fn simulate<F: Future<Output = ()>>(
         .build()
         .expect("a runtime");
 
-    let (history, found) = runtime.block_on(async {
+    let (history, found, events) = runtime.block_on(async {
         let world = World::new(seed, size, verbose);
         tokio::select! {
             biased;
@@ -255,11 +259,11 @@ pub fn simulate<F: Future<Output = ()>>(
         }
 
         let state = &mut *world.shared.state();
-        (std::mem::take(&mut state.history), std::mem::take(&mut state.violations))
+        (take(&mut state.history), take(&mut state.violations), take(&mut state.events))
     });
 
     let violations = check_history(&history, assumptions).into_iter().chain(found).collect();
-    RunResult { history, violations }
+    RunResult { history, violations, events }
 }
 
 fn record_hang(world: &World, what: &str) {

@@ -42,6 +42,7 @@ VARIANTS = (
     ("stray", "a_stray_proxy_harms_only_itself", "A proxy with a wrong node list"),
     ("maintenance", "maintenance_keeps_the_guarantees", "Restarts and failovers under both data loss policies"),
     ("healing", "every_correct_proxy_heals", "A total data loss, a wrong address or a wrong flag"),
+    ("evictions", "evictions_keep_the_guarantees", "Servers that evict keys, under both data loss policies"),
 )
 SWEEPS = (
     ("sweep-leases", "sweep::guarantees", "A failure during an operation on a lease"),

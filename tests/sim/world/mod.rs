@@ -179,6 +179,8 @@ pub struct WorldState {
     pub configured_ids: BTreeMap<usize, ClusterId>,
     /// The violations that the run itself has found.
     pub violations: Vec<Violation>,
+    /// The events of the run that a coverage assertion requires.
+    pub events: BTreeSet<String>,
     /// The receiver of the proxy's number for each write of a membership record.
     pub record_writers: Option<mpsc::UnboundedSender<usize>>,
 }
@@ -291,6 +293,7 @@ impl World {
             seen_tokens: Default::default(),
             configured_ids: BTreeMap::new(),
             violations: Vec::new(),
+            events: BTreeSet::new(),
             record_writers: None,
         };
 
