@@ -2,6 +2,7 @@
 
 mod addresses;
 mod clock_step;
+mod clock_tokens;
 mod eviction_baseline;
 mod full_server;
 mod rollouts;
@@ -30,6 +31,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         full_server::scenarios(),
         eviction_baseline::scenarios(),
         clock_step::scenarios(),
+        clock_tokens::scenarios(),
     ]
     .concat()
 }
