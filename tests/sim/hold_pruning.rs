@@ -1,9 +1,11 @@
-//! Scripted scenarios in which a small hold index is pruned while a minority is unreachable.
+//! Scripted scenarios in which the repair removes ended holds from the index. Most of them prune a
+//! small index while a minority is unreachable.
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::node::Operation;
 use redlockd_cluster::node::wire::resp::RespValue;
+use redlockd_engine::lease::identity::LeaseForm;
 use tokio::task::JoinHandle;
 
 use crate::holds::{HOLD, TTL_MS};
@@ -18,6 +20,9 @@ const INDEX_LIMIT: usize = 2;
 
 /// A time after which a repair has run, and every ordinary tombstone has expired.
 const SETTLE_MS: u64 = 10 * TTL_MS;
+
+/// The name of a scenario that is too slow to run with every seed.
+pub const MANY_HOLDS: &str = "many holds after a slow repair";
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
     let scenario = |name, nodes, moves, script| ScriptedScenario {
@@ -34,6 +39,10 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("pruned hold and a migration", 3, true, |stage| boxed(migration(stage))),
         scenario("pruning beside a finished job", 3, false, |stage| boxed(finished_job(stage))),
         scenario("pruning beside a running job", 3, true, |stage| boxed(running_job(stage))),
+        scenario("release during the copy of a hold", 3, true, |stage| {
+            boxed(release_in_flight(stage))
+        }),
+        scenario(MANY_HOLDS, 1, false, |stage| boxed(many_holds(stage))),
     ]
 }
 
@@ -61,15 +70,16 @@ async fn prune(stage: &ScenarioDriver, held: i64) {
     let pruning = start_pruning(stage);
     stage.wait(SETTLE_MS).await;
     pruning.abort();
+    stage.require("no ended hold in the index", has_members(stage, held));
+}
 
+/// Returns whether the index of node 0 has `expected` members, apart from the overflow marker.
+fn has_members(stage: &ScenarioDriver, expected: i64) -> bool {
     let count = "local marker = redis.call('ZSCORE', 'redlockd:holds', 'overflow') \
         return redis.call('ZCARD', 'redlockd:holds') - (marker and 1 or 0)";
     let now = stage.world.shared.now();
-    let members = {
-        let site = &mut stage.world.shared.state().sites[0];
-        site.server.eval(site.wall_clock(now), count, &[]).unwrap()
-    };
-    stage.require("no ended hold in the index", members == RespValue::Integer(held));
+    let site = &mut stage.world.shared.state().sites[0];
+    site.server.eval(site.wall_clock(now), count, &[]) == Ok(RespValue::Integer(expected))
 }
 
 /// Releases and prunes a hold that the minority keeps. Returns its lock ID.
@@ -86,11 +96,16 @@ async fn leave_pruned_copies(stage: &ScenarioDriver) -> Option<LockId> {
     Some(id)
 }
 
-/// Acquires, releases and prunes a hold on another name, while `held` index members stay.
-async fn prune_another_hold(stage: &ScenarioDriver, held: i64) {
+/// Acquires and releases a hold on another name.
+async fn end_another_hold(stage: &ScenarioDriver) {
     let request = LockRequest { hold_for: Some(HOLD), ..stage.request("bob", "other", TTL_MS) };
     let Some(id) = stage.hold(0, &request).await else { return };
     stage.release(0, &id).await;
+}
+
+/// Acquires, releases and prunes a hold on another name, while `held` index members stay.
+async fn prune_another_hold(stage: &ScenarioDriver, held: i64) {
+    end_another_hold(stage).await;
     prune(stage, held).await;
 }
 
@@ -151,4 +166,60 @@ async fn running_job(stage: ScenarioDriver) {
     set_filter(&stage, &[0], Some(is_hold_traffic));
     stage.migrate(EU).await;
     stage.require_hold(1).await;
+}
+
+fn reads_index(op: &Operation) -> bool {
+    matches!(op, Operation::ReadHoldIndex { .. })
+}
+
+/// Releases a hold after its migration has read node 1, and before it reads node 0.
+async fn release_in_flight(stage: ScenarioDriver) {
+    stage.wait_for_voters(0, 3).await;
+    let Some(id) = stage.long_hold(0, &[2], HOLD).await else { return };
+    set_filter(&stage, &[2], Some(is_hold_traffic));
+    prune_another_hold(&stage, 1).await;
+
+    // Only proxy 0 can copy holds.
+    stage.drop_requests(1, &[0], Some(reads_index));
+    stage.require("the migration", stage.start_migration(0, "orders/", EU).await);
+    stage.stall_requests(0, &[0], Some(|op| matches!(op, Operation::Scan { .. })));
+    stage.wait(3_000).await;
+    stage.release(1, &id).await;
+    stage.stall_requests(0, &[0], None);
+
+    stage.wait(300).await;
+    let copy = id.value.in_form(LeaseForm::MinimumHold);
+    let was_copied = stage.world.shared.state().landed.contains_key(copy.as_str());
+    stage.require("no copy of the released hold", !was_copied);
+}
+
+/// Makes the repair that starts in 2 s take over 2 s. The usual pause after it exceeds 40 s.
+async fn slow_down_repair(stage: &ScenarioDriver) {
+    stage.stall_requests(0, &[0], Some(reads_index));
+    stage.wait(4_800).await;
+    stage.stall_requests(0, &[0], None);
+    stage.wait(1_000).await;
+}
+
+/// The pause after a slow repair ends early after 1,000 new holds, and after 1,000 removed ones.
+async fn many_holds(stage: ScenarioDriver) {
+    stage.long_hold(0, &[], HOLD).await;
+    stage.start_repairs(0);
+    stage.wait(SETTLE_MS).await;
+    end_another_hold(&stage).await;
+    slow_down_repair(&stage).await;
+
+    end_another_hold(&stage).await;
+    stage.wait(5_000).await;
+    stage.require("a long pause after one hold", !has_members(&stage, 1));
+
+    for _ in 0..1_000 {
+        end_another_hold(&stage).await;
+    }
+    slow_down_repair(&stage).await;
+    stage.require("a repair after 1,000 new holds", has_members(&stage, 1));
+
+    end_another_hold(&stage).await;
+    stage.wait(5_000).await;
+    stage.require("a short pause after 1,000 removed holds", has_members(&stage, 1));
 }

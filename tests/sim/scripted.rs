@@ -27,6 +27,9 @@ use crate::{
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
 pub const LONG_TTL_MS: u64 = 60_000;
 
+/// The number of seeds for each scenario. A slow one runs only with the last, which a sample omits.
+const SEEDS: u64 = 10;
+
 const NAME: &str = "orders/42";
 
 pub const SIZE: WorldConfig = WorldConfig {
@@ -100,8 +103,9 @@ pub fn all() -> Vec<ScriptedScenario> {
 fn first_failure(seeds: u64) -> Option<(u64, &'static str, String)> {
     let scenarios = all();
     // Most failures show with any seed, so every scenario runs once before any runs twice.
-    let mut runs =
-        (1..=seeds).flat_map(|seed| scenarios.iter().map(move |scenario| (scenario, seed)));
+    let mut runs = (1..=seeds)
+        .flat_map(|seed| scenarios.iter().map(move |scenario| (scenario, seed)))
+        .filter(|(scenario, seed)| scenario.name != hold_pruning::MANY_HOLDS || *seed == SEEDS);
     runs.find_map(|(scenario, seed)| {
         Some((seed, scenario.name, scenario.violation(seed, false)?.to_string()))
     })
@@ -112,7 +116,7 @@ fn first_failure(seeds: u64) -> Option<(u64, &'static str, String)> {
 #[test]
 fn every_scripted_scenario_passes() {
     let Ok(name) = std::env::var("SIM_STORY") else {
-        return assert_eq!(first_failure(sample_of(10)), None);
+        return assert_eq!(first_failure(sample_of(SEEDS)), None);
     };
 
     let scenario = all()
