@@ -151,6 +151,16 @@ mod chosen {
             ("fast-renewal-ignores-tombstones", "call('ZCARD', 'redlockd:ended') > 0", "false"),
             ("full-server-cannot-recover", "even_if_full(write) else", "write() else"),
             ("first-start-stores-no-baseline", "if evicted then", "if false then"),
+            ("eviction-keeps-the-record", "if invalidates then", "if false then"),
+            ("statistics-reset-is-ignored", " or was_reset)", ")"),
+            (
+                "evicted-counters-keep-the-vote",
+                "if first and not string",
+                "if false and not string",
+            ),
+            ("opaque-tokens-ignore-the-clock", "if is_opaque then least", "if false then least"),
+            ("clock-step-extension-is-unlimited", "max_ttl - left)", "math.huge)"),
+            ("clock-step-shortens-holds", "(may_be_long_hold(key, stored, left) and", "(false and"),
             ("late-copy-is-accepted", "not is_migrating() or ", ""),
             ("hold-tombstone-expires", "if hold_ms then", "if false then"),
             (

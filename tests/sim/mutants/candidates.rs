@@ -59,6 +59,15 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("new-id-is-followed-at-once", RunVariant::Healing, None),
     ("misnamed-server-stays-refused", RunVariant::Healing, None),
     ("any-proxy-renames", RunVariant::Healing, None),
+    ("evictions-are-not-checked", RunVariant::Evictions, Some("exclusion")),
+    ("no-batch-eviction-check", RunVariant::Evictions, Some("exclusion")),
+    ("call-that-finds-evictions-votes", RunVariant::Evictions, Some("exclusion")),
+    ("eviction-keeps-the-record", RunVariant::Evictions, Some("exclusion")),
+    ("eviction-check-needs-info-in-scripts", RunVariant::Evictions, Some("recovery")),
+    ("wait-tolerates-evictions", RunVariant::Evictions, Some("exclusion")),
+    ("resume-tolerates-no-eviction", RunVariant::Evictions, Some("recovery")),
+    ("only-node-is-not-opaque", RunVariant::Evictions, Some("tokens")),
+    ("opaque-tokens-ignore-the-clock", RunVariant::Evictions, Some("tokens")),
 ];
 
 /// The number of seeds after which one of those mutants has survived, unless `SIM_SEEDS` is set.

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::validity::ceil_millis;
+use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{
     DesiredHoldState, Hold, HoldIndex, IndexUpdate, LockValuesByNode, NodeHoldUpdate,
 };
@@ -198,7 +199,7 @@ impl<'a> HoldStore<'a> {
         let mut readings = self.read_once(keys).await?;
 
         // A release in flight looks like a pruned hold, whose copy would block the lock again.
-        if readings.iter().any(may_be_pruned) {
+        if readings.iter().any(may_be_pruned) && !mutant!("pruned-hold-is-read-once") {
             for (first, second) in readings.iter_mut().zip(self.read_once(keys).await?) {
                 if may_be_pruned(first) {
                     *first = second;

@@ -113,7 +113,9 @@ impl NodeGroupRouter {
             last_topology = topology;
 
             let activity = hold_activity(group);
-            if activity.wrapping_sub(repaired_activity) >= MAX_UNREPAIRED_ACTIVITY {
+            if activity.wrapping_sub(repaired_activity) >= MAX_UNREPAIRED_ACTIVITY
+                && !mutant!("new-holds-keep-the-pause")
+            {
                 pause_ends = self.now();
             }
             if activity != last_activity {
@@ -152,7 +154,7 @@ impl NodeGroupRouter {
                 let was_quiet = |totals: HoldReplicationTotals| {
                     totals.index_updates < MAX_UNREPAIRED_ACTIVITY as usize
                 };
-                if outcome.is_ok_and(was_quiet) {
+                if outcome.is_ok_and(was_quiet) || mutant!("ended-holds-keep-the-pause") {
                     pause = pause.max(PAUSE_FACTOR * (self.now() - started));
                 }
                 let delay = if is_done { REPAIR_INTERVAL } else { pause };

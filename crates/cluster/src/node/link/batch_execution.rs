@@ -274,7 +274,8 @@ impl NodeLink {
     fn apply_data_loss_policy(&self, connection: &dyn Connection) {
         let membership = self.membership.as_ref();
         connection.tolerate_evictions(membership.is_some_and(|it| it.tolerates_evictions()));
-        connection.set_only_node(membership.is_some_and(|it| it.quorum().listed() == 1));
+        let is_only_node = membership.is_some_and(|it| it.quorum().listed() == 1);
+        connection.set_only_node(is_only_node && !mutant!("only-node-is-not-opaque"));
     }
 
     /// Returns whether a call with `ops` must check for data loss. If so, restarts the interval.

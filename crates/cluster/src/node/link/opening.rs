@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use redlockd_engine::mutant;
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use redlockd_engine::nodes::node_identity::EndpointStatus;
 
@@ -50,7 +51,7 @@ impl NodeLink {
         let (connection, probe) = opened?;
 
         // The eviction check writes, so it waits until the server's cluster and policy are known.
-        connection.tolerate_evictions(true);
+        connection.tolerate_evictions(!mutant!("eviction-check-precedes-the-policy"));
         if let Some(membership) = &self.membership {
             membership.on_backlog_ttl(connection.backlog_ttl());
         }

@@ -17,13 +17,9 @@ use tracing::warn;
 
 use crate::node::reserved_keys::{IDENTITY_KEY, RECORD_KEY};
 use crate::node::wire::resp::{self, RespReply, RespValue};
+use crate::node::wire::scripts::eviction_script;
 use crate::node::wire::server_info::{field, first_text, parse_replication};
 use crate::node::{ConnectionError, ServerInfo};
-
-const EVICTION_SCRIPT: &str = concat!(
-    include_str!("../../../../../lua/portability.lua"),
-    include_str!("../../../../../lua/eviction.lua")
-);
 
 /// The Redis key that stores a baseline for the server's `evicted_keys` statistic. A count above
 /// the baseline means new data loss.
@@ -172,7 +168,11 @@ impl DataLossDetector {
 
         let may_evict = (is_check_requested && self.endpoint.checks_eviction)
             || self.may_evict.load(Ordering::Relaxed);
-        let counts_evictions = may_evict && !self.tolerates_evictions();
+        let mut counts_evictions = may_evict && !self.tolerates_evictions();
+        if mutant!("no-batch-eviction-check") {
+            counts_evictions = false;
+        }
+
         match (may_fail_over, counts_evictions) {
             (false, false) => &[],
             (true, false) => &["replication"],
@@ -287,7 +287,8 @@ impl DataLossDetector {
         }
         let evictions = self.evictions();
         // A server that cannot evict now may have done so while no proxy was connected.
-        (self.may_evict.load(Ordering::Relaxed) || evictions.latest > Some(0))
+        let has_evicted = evictions.latest > Some(0) && !mutant!("earlier-evictions-are-ignored");
+        (self.may_evict.load(Ordering::Relaxed) || has_evicted)
             && (!evictions.has_baseline || evictions.latest != evictions.accounted)
     }
 
@@ -312,13 +313,14 @@ impl DataLossDetector {
     /// [`Self::write_statistics_reads`].
     pub(super) fn write_eviction_check(&self, out: &mut Vec<u8>, statistics: &[RespReply]) {
         let evictions = self.evictions();
+        let keeps_baseline = !evictions.may_lose_baseline || mutant!("baseline-is-never-evicted");
         let assumed = match evictions.accounted {
-            Some(count) if !evictions.may_lose_baseline => count.to_string(),
+            Some(count) if keeps_baseline => count.to_string(),
             _ => "0".to_owned(),
         };
         let run_id = self.run_id.get().map_or("", |run_id| run_id);
 
-        let mut words = vec!["EVAL", EVICTION_SCRIPT, "4"];
+        let mut words = vec!["EVAL", eviction_script(), "4"];
         words.extend([RECORD_KEY, BASELINE_KEY, STATISTICS_KEY, IDENTITY_KEY]);
         words.extend([run_id, &assumed]);
         words.extend(statistics.iter().map(|reply| reply.as_ref().map_or("", first_text)));

@@ -167,8 +167,12 @@ impl PipelinePlanner {
 
     fn is_opaque(&self) -> bool {
         // Several nodes would disagree on every token, which costs each grant a second round.
-        let hides_failovers =
-            self.is_only_node.load(Ordering::Relaxed) && self.monitor.lacks_replication_id();
+        let is_only_node =
+            self.is_only_node.load(Ordering::Relaxed) || mutant!("several-nodes-are-opaque");
+        let hides_failovers = is_only_node && self.monitor.lacks_replication_id();
+        if mutant!("anonymous-server-is-not-opaque") && !hides_failovers {
+            return false;
+        }
         self.is_lock_node && (hides_failovers || self.is_sharded || self.monitor.is_anonymous())
     }
 
@@ -180,7 +184,9 @@ impl PipelinePlanner {
             wire.exchange(1, |out| self.monitor.write_eviction_check(out, &[])).await?;
 
         // Redis Enterprise does not let scripts run INFO.
-        if let [Ok(RespValue::Nil)] = answers[..] {
+        if let [Ok(RespValue::Nil)] = answers[..]
+            && !mutant!("eviction-check-needs-info-in-scripts")
+        {
             let statistics =
                 wire.exchange(STATISTICS_READS, DataLossDetector::write_statistics_reads).await?;
             answers =
@@ -236,7 +242,7 @@ impl PipelinePlanner {
             call.process_replies(answers)?;
         }
 
-        if self.monitor.needs_eviction_check() {
+        if self.monitor.needs_eviction_check() && !mutant!("evictions-are-not-checked") {
             Box::pin(self.check_evictions(wire)).await?;
         }
 
@@ -250,6 +256,7 @@ impl PipelinePlanner {
 
         // The check that found the evictions can be that of an overlapping call.
         if self.monitor.invalidations() != invalidations
+            && !mutant!("call-that-finds-evictions-votes")
             && let Some(record) = MembershipRecord::parse(&replies.record)
         {
             replies.record =

@@ -23,12 +23,23 @@ pub struct Scripts {
 impl Scripts {
     /// Builds the scripts, using `sha1` to compute their hashes.
     pub fn with_hasher(sha1: impl Fn(&str) -> String) -> Self {
-        let texts = [BATCH.as_str(), FAST_RELEASE];
-        #[cfg(feature = "mutants")]
-        let texts = redlockd_engine::mutants::in_lua(texts);
-        let [batch, free] = texts.map(|text| Script { text, hash: sha1(text).into() });
+        let [batch, free, _] = sources();
+        let [batch, free] = [batch, free].map(|text| Script { text, hash: sha1(text).into() });
         Self { batch, free }
     }
+}
+
+/// Returns the script that checks for evicted keys. It runs rarely, so it is always sent in full.
+pub(in crate::node) fn eviction_script() -> &'static str {
+    let [.., eviction] = sources();
+    eviction
+}
+
+fn sources() -> [&'static str; 3] {
+    let texts = [BATCH.as_str(), FAST_RELEASE, EVICTION];
+    #[cfg(feature = "mutants")]
+    let texts = redlockd_engine::mutants::in_lua(texts);
+    texts
 }
 
 /// Concatenates files of the `lua` directory.
@@ -37,6 +48,8 @@ macro_rules! join_lua {
         concat!($(include_str!(concat!("../../../../../lua/", $file))),+)
     };
 }
+
+const EVICTION: &str = join_lua!["portability.lua", "eviction.lua"];
 
 const FAST_RELEASE: &str = join_lua![
     "portability.lua",

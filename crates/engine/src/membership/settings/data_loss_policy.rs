@@ -38,6 +38,12 @@ impl MembershipView {
     #[doc(hidden)]
     #[inline]
     pub fn tolerates_evictions(&self) -> bool {
+        if mutant!("wait-tolerates-evictions") {
+            return true;
+        }
+        if mutant!("resume-tolerates-no-eviction") {
+            return false;
+        }
         matches!(self.policy.stored(), Some((_, DataLossPolicy::Resume)))
     }
 

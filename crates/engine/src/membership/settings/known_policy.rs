@@ -212,7 +212,7 @@ impl KnownPolicy {
 /// Returns whether a server that stores no policy shows that it was used under `wait`.
 fn shows_earlier_policy(reading: &IdentityReading) -> bool {
     // The server may have evicted a stored `resume`. Under `wait`, it would never vote again.
-    if reading.text.is_empty() && reading.evicts_any_key {
+    if reading.text.is_empty() && reading.evicts_any_key && !mutant!("evicted-policy-means-wait") {
         return false;
     }
     let Some(record) = &reading.record else { return false };
