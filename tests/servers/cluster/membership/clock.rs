@@ -6,7 +6,8 @@ use super::*;
 use crate::support::background_load::BackgroundLoad;
 use crate::support::clock::FakeWallClock;
 
-const RIVAL_ATTEMPTS: usize = 25;
+/// Each attempt takes about two seconds, so they span the start of the recovery.
+const RIVAL_ATTEMPTS: usize = 10;
 
 /// Stores a lease on only three of five nodes, then steps the clocks of `stepped` of them past its
 /// expiry.
