@@ -125,6 +125,8 @@ const COMMANDS: [Command; 27] = [
 /// A server's keys and subscriptions, plus the state of the running script.
 pub struct Keyspace {
     pub keys: Keys,
+    /// A lower bound for the expiry of all keys. Reset it to zero after adding to `keys` directly.
+    pub earliest_expiry_ms: u64,
     pub changes: Vec<KeyChange>,
     /// The channels to which each connection is subscribed.
     pub subscribers: BTreeMap<u64, BTreeSet<String>>,
@@ -151,6 +153,7 @@ impl Default for Keyspace {
         let now = NodeTimestamp { micros: 0 };
         Self {
             keys: Keys::new(),
+            earliest_expiry_ms: 0,
             changes: Vec::new(),
             subscribers: BTreeMap::new(),
             published: Vec::new(),
@@ -169,8 +172,12 @@ impl Default for Keyspace {
 impl Keyspace {
     /// Sets the server's time and removes expired keys. Call this before each request.
     pub fn begin(&mut self, now: NodeTimestamp) {
-        self.keys.retain(|_, entry| entry.lives_at(now));
         self.now = now;
+        if now.as_millis() > self.earliest_expiry_ms {
+            self.keys.retain(|_, entry| entry.lives_at(now));
+            let expiries = self.keys.values().filter_map(|entry| entry.ends_at_ms);
+            self.earliest_expiry_ms = expiries.min().unwrap_or(u64::MAX);
+        }
     }
 
     /// Starts a script. If scripts are set to fail, this one fails after `half` commands.
@@ -243,6 +250,7 @@ impl Keyspace {
         let entry = KeyEntry { content: RedisValue::Text(value.clone()), ends_at_ms };
         if entry.lives_at(self.now) {
             self.keys.insert(key.clone(), entry);
+            self.earliest_expiry_ms = self.earliest_expiry_ms.min(ends_at_ms.unwrap_or(u64::MAX));
             self.changes.push(KeyChange::Set { key, value, ends_at_ms, over });
         } else {
             self.remove(&key);
@@ -369,6 +377,7 @@ impl Keyspace {
             Some(end) => {
                 entry.ends_at_ms = Some(end);
                 let value = entry.content.bytes().unwrap_or_default();
+                self.earliest_expiry_ms = self.earliest_expiry_ms.min(end);
                 self.changes.push(KeyChange::Expiry { key, value, ends_at_ms: Some(end) });
             }
         }

@@ -304,6 +304,7 @@ impl Server {
     /// Replaces all keys with those of the snapshot.
     pub fn restore(&mut self, snapshot: Snapshot) {
         self.data.keys = snapshot.0;
+        self.data.earliest_expiry_ms = 0;
     }
 
     /// Sets whether `maxmemory` is reached, so that commands that allocate memory fail.
@@ -337,6 +338,7 @@ impl Server {
     }
 
     pub fn put(&mut self, key: &str, bytes: &[u8], ends_at_ms: Option<u64>) {
+        self.data.earliest_expiry_ms = 0;
         self.data.keys.insert(
             key.to_owned(),
             KeyEntry { content: RedisValue::Text(bytes.to_vec()), ends_at_ms },
