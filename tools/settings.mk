@@ -5,7 +5,8 @@ PYTHON ?= python3
 ARGS ?=
 DURATION ?= 30m
 # More threads than cores, because most tests spend their time waiting for servers.
-TEST_THREADS ?= 6
+# `make test` has none of those that keep the processor busy.
+TEST_THREADS ?= $(if $(filter test,$@),8,6)
 
 # The option is part of SHELL, because make 3.81 ignores .SHELLFLAGS.
 SHELL := /bin/bash -o pipefail
