@@ -173,19 +173,18 @@ impl LeaseState {
 
     /// Returns whether the lease is valid until its maximum hold time.
     pub(super) fn lasts_until_max_hold(&self) -> bool {
-        self.ends_at_max_hold(&self.status.borrow())
+        self.ends_at_max_hold(&self.status.borrow(), Duration::ZERO)
     }
 
-    fn ends_at_max_hold(&self, state: &LeaseStatus) -> bool {
+    fn ends_at_max_hold(&self, state: &LeaseStatus, tolerance: Duration) -> bool {
         // The proxy's drift margin makes the last grant end slightly before the maximum hold.
-        let margin =
-            if state.risk.is_none() { state.notice + self.grant_delay } else { Duration::ZERO };
+        let margin = if state.risk.is_none() { state.notice + tolerance } else { Duration::ZERO };
         self.max_hold_deadline
             .is_some_and(|deadline| deadline.saturating_duration_since(state.valid_until) <= margin)
     }
 
     fn expiry_error(&self, state: &LeaseStatus) -> Lost {
-        if self.ends_at_max_hold(state) {
+        if self.ends_at_max_hold(state, self.grant_delay) {
             return Lost {
                 reason: LossReason::MaxHold,
                 detail: "the lease reached its maximum hold time (max_hold)".to_owned(),

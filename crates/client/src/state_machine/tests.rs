@@ -876,6 +876,7 @@ fn only_a_lease_that_the_proxy_has_limited_ends_with_max_hold() {
         harness.receive(seq, granted(seq, "rl1_a", slow_grant_validity_ms));
         let state = reply_rx.try_recv().unwrap().unwrap();
 
+        assert!(!state.lasts_until_max_hold(), "another proxy could still extend the lease");
         assert!(state.is_lost(state.valid_until()));
         let lost = state.wait_for(|status| status.lost.clone()).now_or_never().unwrap();
         assert_eq!(lost.reason, reason);
