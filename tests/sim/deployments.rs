@@ -18,10 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::faults::{Fault, FaultPlan, SurvivingData};
-use crate::oracle::Assumptions;
 use crate::oracle::history::{RecoveryCheck, RunTime};
+use crate::oracle::{Assumptions, Violation};
 use crate::partial::is_lease_traffic;
-use crate::run::{RunResult, simulate};
+use crate::run::{RUN_END, RunResult, simulate};
 use crate::scripted::SIZE;
 use crate::world::client::{Client, Outcome};
 use crate::world::net::OpFilter;
@@ -76,6 +76,11 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
 /// Drops the violations of the invariants that runs with long outages do not check.
 pub fn keep_safety_violations(mut judged: RunResult) -> RunResult {
     judged.violations.retain(|violation| INVARIANTS.contains(&violation.invariant));
+
+    if judged.history.calls.iter().any(|call| call.what == RUN_END) {
+        let what = "the run hung before its last checks".to_owned();
+        judged.violations.push(Violation { invariant: "recovery", what });
+    }
     judged
 }
 

@@ -20,7 +20,7 @@ use crate::deployments::{keep_safety_violations, pick, run_client};
 use crate::fake_redis::EvictionPolicy::{self, AllKeys, Volatile};
 use crate::faults::{Fault, FaultPlan};
 use crate::oracle::history::{History, RunTime};
-use crate::oracle::{Assumptions, check_history};
+use crate::oracle::{Assumptions, Violation, check_history};
 use crate::partial::ttl;
 use crate::run::{RunResult, simulate};
 use crate::scripted::SIZE;
@@ -119,13 +119,8 @@ struct Loss {
 
 /// Removes the violations that `resume` allows after `losses`.
 fn excuse_losses(judged: &mut RunResult, losses: &[Loss]) {
-    let has_lost_releases = judged.events.contains(HIDDEN_FAILOVER)
-        || losses.iter().any(|loss| loss.key == TOMBSTONES_KEY);
-    judged.violations.retain(|violation| match violation.invariant {
-        "exclusion" => false,
-        "finality" => !has_lost_releases,
-        _ => true,
-    });
+    let is_rechecked = |it: &Violation| matches!(it.invariant, "exclusion" | "finality");
+    judged.violations.retain(|violation| !is_rechecked(violation));
 
     // Each lease must still exclude all others until a server loses its key.
     let mut history = History { leases: judged.history.leases.clone(), ..History::default() };
@@ -138,8 +133,14 @@ fn excuse_losses(judged: &mut RunResult, losses: &[Loss]) {
             }
         }
     }
+
+    // An ended lease must stay ended until a server loses its tombstones.
+    let first_loss = losses.iter().find(|loss| loss.key == TOMBSTONES_KEY);
+    history.stale_id_uses = judged.history.stale_id_uses.clone();
+    history.stale_id_uses.retain(|used| first_loss.is_none_or(|loss| used.at < loss.at));
+
     let remaining = check_history(&history, Assumptions::Guarded).into_iter();
-    judged.violations.extend(remaining.filter(|violation| violation.invariant == "exclusion"));
+    judged.violations.extend(remaining.filter(is_rechecked));
 }
 
 struct Run<'a> {
@@ -257,6 +258,11 @@ impl Run<'_> {
 
         self.observe(HIDDEN_FAILOVER);
         self.record_losses(0, |_| true);
+        // The replica also lacks releases that have left no tombstone.
+        let key = TOMBSTONES_KEY.to_owned();
+        let releases = Loss { key, value: String::new(), at: shared.now(), set_at: Vec::new() };
+        self.losses.borrow_mut().push(releases);
+
         shared.fault("node 0".to_owned(), "fails over unnoticed", Duration::ZERO);
         shared.state().sites[0].server.restore(replica);
         run_job().await;

@@ -23,6 +23,9 @@ use crate::world::{self, SecondProxyConfig, World, WorldConfig};
 /// The simulated time after which a run counts as hung.
 const MAX_RUN_TIME: Duration = Duration::from_secs(720);
 
+/// The unanswered call in the history of a run that has exceeded [`MAX_RUN_TIME`].
+pub const RUN_END: &str = "the run to end";
+
 /// How long proxies may take to reconnect and clean up after the last fault.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -255,7 +258,7 @@ pub fn simulate<F: Future<Output = ()>>(
         tokio::select! {
             biased;
             () = scenario(world.clone()) => {}
-            () = world.shared.time.until(MAX_RUN_TIME) => record_hang(&world, "the run to end"),
+            () = world.shared.time.until(MAX_RUN_TIME) => record_hang(&world, RUN_END),
         }
 
         let state = &mut *world.shared.state();
