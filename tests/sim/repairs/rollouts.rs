@@ -19,6 +19,7 @@ pub(super) fn scenarios() -> Vec<ScriptedScenario> {
         scenario("no rollout on a full server", 1, 2, |stage| boxed(full_server(stage))),
         scenario("no rollout after a flush", 1, 2, |stage| boxed(flushed_server(stage))),
         scenario("rollouts on an evicting server", 1, 1, |stage| boxed(evicting_server(stage))),
+        scenario("higher limit after an eviction", 1, 1, |stage| boxed(higher_limit(stage))),
         scenario("announcements survive", 1, 1, |stage| boxed(announcements_survive(stage))),
         scenario("proxy without a policy", 1, 2, |stage| boxed(proxy_without_a_policy(stage))),
         scenario("rollout in a partition", 1, 2, |stage| boxed(rollout_in_a_partition(stage))),
@@ -111,6 +112,17 @@ async fn evicting_server(stage: ScenarioDriver) {
     stage.require("the old max_ttl during evictions", has_old_limit());
 
     stage.eventually("the new max_ttl", || !has_old_limit()).await;
+}
+
+/// The lost data may have had a higher `max_ttl`, so the quarantine must cover the configured one.
+async fn higher_limit(stage: ScenarioDriver) {
+    let world = &stage.world;
+    world.proxy(0).kill();
+    world.add_proxy_with_max_ttl(Ttl::LONGEST);
+    keep_evicting(&stage).await;
+
+    let stored_ms = world.record_at(0).map(|record| record.max_ttl_ms);
+    stage.require("the configured max_ttl", stored_ms == Some(Ttl::LONGEST.as_millis()));
 }
 
 async fn announcements_survive(stage: ScenarioDriver) {
