@@ -2,7 +2,7 @@
 
 /// Backward-compatible aliases for the submodules of `node` that were moved or renamed.
 pub(crate) mod root {
-    /// A backward-compatible alias for the module that is now `node::subscription`.
+    /// A backward-compatible alias for the module that is now `node::link::subscription`.
     pub mod ear {
         pub use redlockd_cluster::node::link::subscription::{
             MessageHandler as Hearing, Subscription as Ear, SubscriptionTimeouts as EarTiming,
@@ -16,7 +16,7 @@ pub(crate) mod root {
         };
     }
 
-    /// A backward-compatible alias for the module that is now `node::socket`.
+    /// A backward-compatible alias for the module that is now `node::connect::socket`.
     pub mod pipe {
         pub use crate::compat::first_release::node_connection::*;
     }

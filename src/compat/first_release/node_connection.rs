@@ -1,5 +1,5 @@
 //! Keeps the first release's Redis connection type available for backward compatibility. Its
-//! replacement is in `node::socket`.
+//! replacement is in `node::connect::socket`.
 
 use std::sync::Arc;
 use std::time::Duration;
