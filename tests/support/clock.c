@@ -1,4 +1,4 @@
-/* Preloaded into a Redis server, so that only a test can step its wall clock.
+/* Preloaded into a Redis server or cron, so that only a test can step its wall clock.
  *
  * The clock starts at the host's time, and then follows the monotonic clock. The wall clock of a
  * virtual machine steps after each pause, and a proxy would rightly take the node's vote for that.
