@@ -276,7 +276,9 @@ async fn every_rpc_has_a_span_per_node_reply() {
     for name in ["Check", "Renew", "Get", "List", "Release"] {
         let tree = collector.tree(&format!("LockService/{name}"), 4).await;
         let votes = tree.children(&tree.root, "vote");
-        assert_eq!(votes.len(), 3, "{name}: {:#?}", tree.all);
+        // If one node replies late, a release also writes a tombstone to each node.
+        let max_votes = if name == "Release" { 6 } else { 3 };
+        assert!((3..=max_votes).contains(&votes.len()), "{name}: {:#?}", tree.all);
         assert!(votes.iter().all(|vote| !attribute(&vote.attributes, "redlock.answer").is_empty()));
     }
 

@@ -20,6 +20,21 @@ async fn is_migrated_to(proxy: &Proxy, to: &str) -> bool {
         .any(|route| route.prefix == "eu/" && route.group == to && route.moves_to.is_empty())
 }
 
+/// Asserts that `name` is held. On a busy machine, the freeze of a migration can outlast a request.
+async fn assert_contended_outside_the_freeze(proxy: &Proxy, name: &str) {
+    let outcome = until("the end of the freeze", async || {
+        match proxy.client().await.acquire(request_for(name)).await {
+            Ok(response) => response.into_inner().outcome,
+            Err(status) => {
+                assert_contains(status.message(), &["migrating"]);
+                None
+            }
+        }
+    })
+    .await;
+    assert!(matches!(outcome, proto::acquire_response::Outcome::Contended(_)), "{outcome:?}");
+}
+
 #[tokio::test]
 async fn migration_loses_no_lease_and_tokens_keep_increasing() {
     let groups = TwoGroups::with_added_group(&SHORT_TTL).await;
@@ -44,11 +59,11 @@ async fn migration_loses_no_lease_and_tokens_keep_increasing() {
         assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
         // Nobody else gets it, at either proxy.
         for proxy in [&proxy, &other] {
-            contended(&mut proxy.client().await, request_for("eu/held")).await;
+            assert_contended_outside_the_freeze(proxy, "eu/held").await;
         }
 
         let name = format!("eu/{rounds}");
-        let lease = granted(&mut other.client().await, request_for(&name)).await;
+        let lease = granted(&mut other.client().await, waiting_request(&name)).await;
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -58,10 +73,10 @@ async fn migration_loses_no_lease_and_tokens_keep_increasing() {
         is_migrated_to(&proxy, "eu").await.then_some(())
     })
     .await;
-    contended(&mut client, request_for("eu/held")).await;
+    assert_contended_outside_the_freeze(&proxy, "eu/held").await;
     assert!(distinct_keys(&groups.eu).contains(&"lock:eu/held".to_owned()));
 
-    let next = granted(&mut client, request_for("eu/token")).await;
+    let next = granted(&mut client, waiting_request("eu/token")).await;
     assert!(token(&next) > last, "{} after {last}", token(&next));
     last = token(&next);
     assert_eq!(release(&mut client, &old.lock_id).await, ReleaseOutcome::Released);
@@ -78,7 +93,7 @@ async fn migration_loses_no_lease_and_tokens_keep_increasing() {
         is_migrated_to(&proxy, "default").await.then_some(())
     })
     .await;
-    assert!(token(&granted(&mut client, request_for("eu/token")).await) > last);
+    assert!(token(&granted(&mut client, waiting_request("eu/token")).await) > last);
 }
 
 #[tokio::test]
