@@ -96,7 +96,8 @@ async fn locks_are_routed_by_longest_prefix() {
 
     let mut leases = Vec::new();
     for name in ["orders/1", "eu/1", "//eu/berlin/1", "eu"] {
-        leases.push(granted(&mut client, request_for(name)).await.lock_id);
+        let request = proto::AcquireRequest { ttl: seconds(280), ..request_for(name) };
+        leases.push(granted(&mut client, request).await.lock_id);
     }
 
     proxy.idle().await;

@@ -57,14 +57,14 @@ async fn empty_replacement_server_is_resynced_and_votes() {
 async fn bootstrapped_cluster_grants_immediately() {
     let cluster = Deployment::nodes(5).patient().without_bootstrap();
     let proxy = cluster.proxy().flags(&BOOTSTRAP_NOW).start().await;
-    let first = granted(&mut proxy.client().await, request_for("a")).await;
+    let first = granted(&mut proxy.client().await, long_lease("a")).await;
 
     // Only one proxy needs to bootstrap the cluster.
     let second = cluster.proxy().start().await;
     contended(&mut second.client().await, request_for("a")).await;
 
     release(&mut proxy.client().await, &first.lock_id).await;
-    let again = proto::AcquireRequest { wait: seconds(30), ..request_for("a") };
+    let again = proto::AcquireRequest { wait: seconds(30), ..long_lease("a") };
     assert!(token(&granted(&mut second.client().await, again).await) > token(&first));
 
     // A node that loses its data later is resynced from the others.

@@ -73,7 +73,10 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
         (new.nodes().await.voting == 4).then_some(())
     })
     .await;
-    assert!(cluster.nodes.iter().all(|node| stored_nodes(node) == "n1,n2,n3,n4"));
+    until("every node to store the new list", || async {
+        cluster.nodes.iter().all(|node| stored_nodes(node) == "n1,n2,n3,n4").then_some(())
+    })
+    .await;
 
     // A proxy that is rolled back counts over the stored list, and so needs all three of its nodes.
     let rolled_back = start_proxy_for(&cluster, 3).await;
@@ -320,7 +323,10 @@ async fn lowering_max_ttl_shortens_renewals_and_then_the_stored_value() {
 
     let output = run_in_background(&proxy, &["limits", "set", "--max-ttl", "4s"]).await;
     assert_contains(&output.stdout, &["max_ttl in effect: 4s\n"]);
-    assert!(cluster.nodes.iter().all(|node| record(node).unwrap().max_ttl_ms == 4_000));
+    until("every node to store the new max_ttl", || async {
+        cluster.nodes.iter().all(|node| record(node).unwrap().max_ttl_ms == 4_000).then_some(())
+    })
+    .await;
     assert_contains(
         &check_output(&cluster),
         &["the max_ttl in effect is 4s, but this proxy's file has 5m. Update"],

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::*;
 
@@ -224,28 +225,39 @@ async fn disconnected_waiters_leave_no_keys_or_tasks() {
     let mut holder = proxy.client().await;
     let held = granted(&mut holder, long_lease_request("orders/42")).await;
 
+    let countdown = CancellationToken::new();
     let mut channels = Vec::new();
     let mut waiters = Vec::new();
     for _ in 0..8 {
         let channel = proxy.channel().await;
         for _ in 0..25 {
             let mut client = LockServiceClient::new(channel.clone());
-            let cancel_after = Duration::from_millis(rng.random_range(50..1_000));
+            let cancel_after = Duration::from_millis(rng.random_range(0..800));
+            let countdown = countdown.clone();
+            let give_up = async move {
+                countdown.cancelled().await;
+                sleep(cancel_after).await;
+            };
             waiters.push(tokio::spawn(async move {
                 let request = proto::AcquireRequest {
                     wait: seconds(3_600),
                     ..long_lease_request("orders/42")
                 };
-                timeout(cancel_after, client.acquire(request)).await.is_err()
+                tokio::select! {
+                    _ = client.acquire(request) => false,
+                    () = give_up => true,
+                }
             }));
         }
         channels.push(channel);
     }
 
-    until("at least 20 waiters", || async {
-        (proxy.metric("redlock_waiters").await >= 20.0).then_some(())
+    // No waiter gives up before enough of them have reached the queue.
+    until("at least 100 waiters", || async {
+        (proxy.metric("redlock_waiters").await >= 100.0).then_some(())
     })
     .await;
+    countdown.cancel();
     for waiter in waiters {
         assert!(waiter.await.unwrap(), "nobody is answered while it is held");
     }

@@ -116,15 +116,14 @@ impl RetryFixture {
         let key = format!("lock:{name}");
         let mut client = self.second.client().await;
         let grant = granted(&mut client, numbered_attempt(name, request_id, 2)).await;
-        until("the lease on every node", || async {
-            self.values(&key).iter().all(|value| !value.is_empty()).then_some(())
+
+        // A node outside the quorum may still store the value of the first attempt.
+        let values = until("the same lease on every node", || async {
+            let values = self.values(&key);
+            values.iter().all(|value| *value == values[0]).then_some(values)
         })
         .await;
-
-        let values = self.values(&key);
-        let value = &values[0];
-        assert!(values.iter().all(|other| other == value), "{values:?}");
-        assert_contains(value, &[".2."]);
+        assert_contains(&values[0], &[".2."]);
 
         // So far, the first attempt has reached only the nodes whose requests were not held back.
         let sets = self.sets();
