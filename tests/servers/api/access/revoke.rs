@@ -73,7 +73,8 @@ async fn holder_is_notified_immediately_and_waiter_acquires_after_release() {
     bob.shutdown().await;
 }
 
-#[tokio::test]
+/// The commands block the test's thread, so the client needs another one for its keep-alives.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holder_at_another_proxy_is_notified_at_its_next_renewal() {
     let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let other_proxy = cluster.proxy().start().await;

@@ -108,6 +108,7 @@ async fn adopted_lease_keeps_its_token_and_the_old_session_cannot_release_it() {
     let (cluster, proxies, [mut old, mut new]) = start_two_sessions().await;
     let (held, _) = old.take("a", 10_000).await;
 
+    proxies[0].idle().await;
     let adopted = new.adopt(&held.lock_id, 1);
     let (adopted, expiry) = new.granted(adopted).await;
     assert!(matches!(held.fencing, Some(Fencing::FencingToken(_))));
@@ -184,7 +185,7 @@ async fn lease_that_is_not_held_cannot_be_adopted() {
 #[tokio::test]
 async fn partial_adoption_can_be_retried_only_with_a_higher_attempt() {
     let (cluster, proxies, [mut old, mut new]) = start_two_sessions().await;
-    let (held, _) = old.take("a", 10_000).await;
+    let (held, _) = old.take("a", 240_000).await;
     proxies[0].idle().await;
 
     for node in &cluster.nodes[..3] {

@@ -43,8 +43,8 @@ async fn one_stream_carries_many_acquires_and_releases() {
         Deployment::nodes(5).counter_server().patient().start().await;
     let mut session = RawSession::open(&proxy).await;
 
-    let acquires: Vec<u64> =
-        (0..500).map(|n| session.acquire(request_for(&format!("n{n}")))).collect();
+    let request = |n: u32| AcquireRequest { ttl: seconds(240), ..request_for(&format!("n{n}")) };
+    let acquires: Vec<u64> = (0..500).map(|n| session.acquire(request(n))).collect();
     let mut tokens = Vec::new();
     for seq in acquires {
         let (granted, _) = session.granted(seq).await;

@@ -195,7 +195,7 @@ async fn cli_acquires_and_shows_semaphore_slots() {
     let deployment = Deployment::nodes(3).patient().start().await;
     let run = |args: &[&str]| run(&deployment.proxy, args);
 
-    let acquired = run(&["acquire", "--slots", "2", "job"]);
+    let acquired = run(&["acquire", "--slots", "2", "--ttl", "200s", "job"]);
     assert!(acquired.stdout.contains("  slot           "), "{}", acquired.stdout);
 
     let output = redlockd()

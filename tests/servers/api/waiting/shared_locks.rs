@@ -38,6 +38,9 @@ async fn shared_and_exclusive_holders_exclude_each_other() {
     )
     .await;
 
+    // A grant needs only a quorum, but the counts below cover every node.
+    proxy.idle().await;
+    other.idle().await;
     let refused = contended(&mut client, request_for("config")).await;
     assert_eq!(refused.holders, 2);
     assert_eq!(refused.owner, "bob", "the holder whose lease ends last");

@@ -10,6 +10,14 @@ use crate::support::*;
 /// Lease TTL that exceeds any wait in these tests, so that no grant results from an expiry.
 const LONG_TTL_SECONDS: u64 = 280;
 
+fn waiting_request() -> AcquireRequest {
+    AcquireRequest {
+        ttl: seconds(LONG_TTL_SECONDS),
+        wait: seconds(250),
+        ..request_for("orders/42")
+    }
+}
+
 /// A cluster with one proxy for the lock's holder and another for its waiter.
 struct ProxyPair {
     cluster: Cluster,
@@ -46,12 +54,7 @@ impl ProxyPair {
     /// Starts a waiter at the waiter's proxy and returns once it is queued.
     async fn start_waiter(&self) -> JoinHandle<Granted> {
         let mut client = self.waiter_proxy.client().await;
-        let request = AcquireRequest {
-            ttl: seconds(LONG_TTL_SECONDS),
-            wait: seconds(250),
-            ..request_for("orders/42")
-        };
-        let waiter = tokio::spawn(async move { granted(&mut client, request).await });
+        let waiter = tokio::spawn(async move { granted(&mut client, waiting_request()).await });
         self.waiter_proxy.wait_for_metric("redlock_waiters", 1).await;
         waiter
     }
@@ -185,7 +188,8 @@ async fn expired_lock_goes_to_the_first_waiter() {
     for _ in 0..3 {
         let short = AcquireRequest { ttl: seconds(2), ..request_for("orders/42") };
         let expired = granted(&mut pair.holder_proxy.client().await, short).await;
-        let next = pair.start_waiter().await.await.unwrap();
+        // The lease can expire before a scrape shows the waiter, so `start_waiter` could miss it.
+        let next = granted(&mut pair.waiter_proxy.client().await, waiting_request()).await;
         assert!(token(&next) > token(&expired));
         release(&mut pair.waiter_proxy.client().await, &next.lock_id).await;
     }
