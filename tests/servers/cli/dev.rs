@@ -109,7 +109,7 @@ async fn wait_until_unused(temporary: &Path) {
 
 #[tokio::test]
 async fn dev_starts_redis_servers_and_a_proxy() {
-    let dev = DevProcess::start(&["--nodes", "3"]);
+    let dev = DevProcess::start(&[&["--nodes", "3"][..], &PATIENT[..]].concat());
     assert_eq!(
         dev.servers.iter().map(|server| server.is_counter).collect::<Vec<_>>(),
         [false, false, false, true]

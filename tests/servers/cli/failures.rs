@@ -9,7 +9,9 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use redlockd::proto::AcquireRequest;
 
-use super::run::{run_command, run_job, spawn_run, wait_for_line, wait_for_process_exit};
+use super::run::{
+    delete_lock, run_command, run_job, spawn_run, wait_for_line, wait_for_process_exit,
+};
 use super::{CONFLICT, DONE, TEMPORARY, USAGE};
 use crate::support::*;
 
@@ -152,9 +154,10 @@ async fn descendants_outside_the_process_group_are_terminated() {
     let server = proxy.url();
     let inner_run = [PROGRAM, "run", "--server", &server, "--ttl", "3s", "inner", "--"];
     let command = [&inner_run[..], &["sh", "-c", ignores_signals, file.to_str().unwrap()]].concat();
-    let mut outer = spawn_run(&[&proxy], &["--ttl", "3s", "--max-hold", "3s"], &command);
+    let mut outer = spawn_run(&[&proxy], &["--ttl", "3s", "--grace", "300ms"], &command);
     let worker = wait_for_line(&file).await;
 
+    delete_lock(&cluster).await;
     assert_eq!(outer.wait_for_exit().await.code(), Some(TEMPORARY));
     wait_for_process_exit(&worker).await;
 }

@@ -56,6 +56,16 @@ pub async fn wait_for_process_exit(pid: &str) {
     until("a process to end", || async { (!is_running(pid)).then_some(()) }).await;
 }
 
+/// Waits until every node stores the lock `orders/42`, and then deletes it.
+pub async fn delete_lock(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        until("the lock on the node", || async { node.pttl("orders/42") }).await;
+    }
+
+    // The proxy may notice the loss and remove the last copy first.
+    cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", "lock:orders/42"])));
+}
+
 /// Shell script that ignores SIGTERM and starts a child that also does. Their PIDs are written to
 /// `$1` and `$1.child`.
 const IGNORES_SIGTERM_SCRIPT: &str = r#"trap "" TERM; sh -c 'trap "" TERM; echo $$ > "$1.child"; while :; do sleep 0.05; done' x "$1" & echo $$ > "$1"; while :; do sleep 0.05; done"#;
@@ -255,7 +265,7 @@ async fn lost_lease_terminates_the_command_and_its_descendants() {
         [wait_for_line(&file).await, wait_for_line(&directory.path().join("pid.child")).await];
     assert!(pids.iter().all(|pid| is_running(pid)));
 
-    cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(&["DEL", "lock:orders/42"]), "1"));
+    delete_lock(&cluster).await;
     let output: CommandOutput =
         tokio::task::spawn_blocking(|| process.wait_with_output().unwrap()).await.unwrap().into();
 

@@ -272,17 +272,17 @@ async fn client_reports_loss_before_expiry_when_no_proxy_responds() {
     let request =
         client.lock("orders/42").ttl(Duration::from_secs(4)).notice(Duration::from_secs(1));
     let lease = request.acquire().await.unwrap();
+    let is_on_every_node = || cluster.nodes.iter().all(|node| node.pttl("orders/42").is_some());
+    until("the lock on every node", || async { is_on_every_node().then_some(()) }).await;
 
     for proxy in [&first, &second] {
         proxy.process.signal(Signal::SIGSTOP);
     }
     let lost = lease.lost().await;
-    let left = lease.valid_for();
     assert_eq!(lost.reason, LossReason::NotRenewed, "{lost}");
-    // The keys on the nodes outlive the validity reported to the client.
-    assert!(
-        left == Duration::ZERO || cluster.nodes.iter().all(|node| node.pttl("orders/42").is_some())
-    );
+    // The keys on the nodes outlive the validity reported to the client. Reading the nodes takes
+    // time, so the validity is read last.
+    assert!(is_on_every_node() || lease.valid_for() == Duration::ZERO);
 
     for proxy in [&first, &second] {
         proxy.process.signal(Signal::SIGCONT);

@@ -21,15 +21,18 @@ async fn start_one_proxy() -> (Cluster, Proxy, Client) {
 async fn a_lock_is_taken_renewed_and_released() {
     let (cluster, proxy, client) = start_one_proxy().await;
 
-    let sent = Instant::now();
     let lease = client.lock("orders/42").owner("ann").acquire().await.unwrap();
     let first_expiry = lease.valid_until();
     assert!(first_expiry > Instant::now());
     assert!(first_expiry < Instant::now() + Duration::from_secs(10));
-    assert!(first_expiry <= sent + Duration::from_secs(10));
     assert!(lease.is_valid());
     assert!(lease.valid_for() > Duration::ZERO);
     assert_eq!(lease.name(), "orders/42");
+
+    let key_ttls = cluster.nodes.iter().filter_map(|node| node.pttl("orders/42"));
+    let key_expiries = key_ttls.map(|ms| Instant::now() + Duration::from_millis(ms.unsigned_abs()));
+    let outlasting = key_expiries.filter(|expiry| *expiry >= first_expiry).count();
+    assert!(outlasting >= 2, "a quorum of the keys must outlast the validity");
 
     assert_eq!(format!("{:?}", lease.lock_id()), "LockId(..)");
     assert!(!format!("{lease:?}").contains(&lease.lock_id().as_str()[4..]), "{lease:?}");
