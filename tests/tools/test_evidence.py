@@ -51,10 +51,11 @@ class Evidence(unittest.TestCase):
         self.assertIn("| Single | Not run |", self.page())
         self.assertNotIn("| 999 |", self.page())
 
-    def test_results_outlast_a_change_of_the_manual_or_the_tests(self) -> None:
+    def test_results_outlast_a_change_of_the_manual_the_tests_or_the_packaging(self) -> None:
         self.update("single")
         self.write("clients/README.md", "new")
         self.write("tests/new.rs", "new")
+        self.write("deploy/release.mk", "new")
 
         self.update("all")
 
