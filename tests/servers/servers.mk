@@ -83,8 +83,7 @@ target/upgrade/%/redlockd:
 ## prove-greed: Measure how one greedy client affects another client's latency
 # Runs each kind of greedy client against the same proxy and against another one.
 prove-greed:
-	$(CARGO) build --release --locked --workspace --bin redlockd
-	$(call prove,neighbour,GREED_MS=$(or $(GREED_MS),5000) GREED_AT=$(abspath $(TARGET))/release/redlockd)
+	$(call prove,neighbour --release,GREED_MS=$(or $(GREED_MS),5000))
 
 ## prove-access: Measure the cost of authentication and access control
 prove-access:
@@ -94,9 +93,8 @@ prove-access:
 ## prove-page: Measure the status page with a million locks and 10,000 waiters
 # Measures a release build. PROFILE=dist selects the packaged build.
 prove-page:
-	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
-	$(call prove,monitoring::status_page_load,PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) \
-	  PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd)
+	$(call prove,monitoring::status_page_load --profile $(PROFILE),PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) \
+	  PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) PAGE_MS=$(or $(PAGE_MS),20000))
 
 ## prove-cluster: Test Redis Cluster and Sentinel, then fail over and reshard under load (DURATION=30m)
 # Runs the tests on three versions, then with each mutant, and then the long run with faults.

@@ -1,7 +1,6 @@
 //! Tests the status page with many held locks and waiters. `make prove-page` uses a million locks
 //! and 10,000 waiters, and prints the page's latency and the CPU cost on the nodes.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use redlockd::proto::operator_service_client::OperatorServiceClient;
@@ -130,12 +129,8 @@ async fn status_page_responds_with_many_locks_and_waiters() {
     let span = Duration::from_millis(env_number("PAGE_MS", 10) as u64);
 
     let cluster = Deployment::nodes(3).patient().bootstrap().await;
-    let mut builder = cluster.proxy();
-    if let Some(program) = std::env::var_os("PAGE_AT") {
-        builder = builder.program(&PathBuf::from(program));
-    }
-    let proxy = builder.start().await;
-    let other = builder.start().await;
+    let proxy = cluster.proxy().start().await;
+    let other = cluster.proxy().start().await;
 
     std::thread::scope(|scope| {
         for node in &cluster.nodes {

@@ -5,7 +5,6 @@
 //! machine and take no CPU time from the proxy or the nodes.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -137,12 +136,10 @@ fn spawn_noisy_client(workload: NoisyWorkload, proxy: SocketAddr) -> oneshot::Se
     stop_on_drop
 }
 
-/// Starts a deployment that holds a thousand locks. `make prove-greed` sets `GREED_AT` to measure a
-/// production build instead of the test build.
+/// Starts a deployment that holds a thousand locks.
 async fn start_with_locks() -> Deployment {
-    let program = std::env::var_os("GREED_AT").unwrap_or_else(|| PROGRAM.into());
     let cluster = Deployment::nodes(3).patient().bootstrap().await;
-    let proxy = cluster.proxy().program(Path::new(&program)).start().await;
+    let proxy = cluster.proxy().start().await;
 
     let mut client = proxy.client().await;
     for number in 0..1_000 {
