@@ -11,7 +11,7 @@ use nix::unistd::{Pid, getpid};
 use redlock_types::clock;
 
 use super::is_portable;
-use super::processes::{ProcessInfo, descendants, group_members};
+use super::processes::{ProcessInfo, group_members, own_descendants};
 use super::watchdog::{KillScope, Watchdog};
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -51,7 +51,7 @@ impl ProcessTree {
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_child_subreaper(true);
 
-            let others = descendants(getpid(), &[]);
+            let others = own_descendants(&[]);
             Tracking::Subreaper { preexisting: others.iter().map(|process| process.pid).collect() }
         };
 
@@ -62,9 +62,15 @@ impl ProcessTree {
     /// Returns the running processes.
     pub(crate) fn members(&self) -> Vec<ProcessInfo> {
         match &self.tracking {
-            Tracking::Subreaper { preexisting } => descendants(getpid(), preexisting),
+            Tracking::Subreaper { preexisting } => own_descendants(preexisting),
             Tracking::Group { .. } => group_members(self.leader),
         }
+    }
+
+    fn members_in_group(&self) -> Vec<ProcessInfo> {
+        let mut members = self.members();
+        members.retain(|process| process.group == self.leader);
+        members
     }
 
     /// Returns whether any process is left after the leader has been reaped. `has_children` is
@@ -107,7 +113,7 @@ impl ProcessTree {
     /// themselves. If that were interrupted, they would stop after the group has been resumed.
     pub(crate) fn finish_stopping(&self, timeout: Duration) {
         let deadline = clock::now() + timeout;
-        let has_stopped = || group_members(self.leader).iter().all(|process| process.is_stopped);
+        let has_stopped = || self.members_in_group().iter().all(|process| process.is_stopped);
         while clock::now() < deadline && !has_stopped() {
             std::thread::sleep(STOP_POLL_INTERVAL);
         }
@@ -126,8 +132,7 @@ impl ProcessTree {
 
     /// Returns the processes in the command's group that the current user may not signal.
     pub(crate) fn forbidden_in_group(&self) -> Vec<ProcessInfo> {
-        let mut members = self.members();
-        members.retain(|process| process.group == self.leader);
+        let mut members = self.members_in_group();
         // `killpg` succeeds if it reaches any process of the group, so check each one.
         members.retain(|process| kill(process.pid, None) == Err(Errno::EPERM));
         members

@@ -1,7 +1,8 @@
 //! Lists processes, from `/proc` or on the portable path from `ps`.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 use std::{fmt, fs};
 
@@ -87,8 +88,56 @@ pub(super) fn group_members(group: Pid) -> Vec<ProcessInfo> {
     running.map(|(process, _)| process).filter(|process| process.group == group).collect()
 }
 
+/// Returns the running descendants of this process, which must be a subreaper. Omits those in
+/// `excluded` and their descendants.
+///
+/// Reading the whole process table of a busy machine would delay SIGKILL beyond the end of a lease.
+/// This function does that only if the kernel lacks `CONFIG_PROC_CHILDREN`.
+pub(super) fn own_descendants(excluded: &[Pid]) -> Vec<ProcessInfo> {
+    if !Path::new("/proc/thread-self/children").exists() {
+        return descendants(getpid(), excluded);
+    }
+
+    let mut visited: HashSet<Pid> = excluded.iter().copied().collect();
+    let mut unvisited_children_of = |parent| {
+        VecDeque::from_iter(children_of(parent).into_iter().filter(|child| visited.insert(*child)))
+    };
+
+    let mut running = Vec::new();
+    let mut has_read_orphans = false;
+    let mut pending = unvisited_children_of(getpid());
+    while let Some(pid) = pending.pop_front() {
+        pending.extend(unvisited_children_of(pid));
+        if let Some((process, has_ended)) = find(pid)
+            && !has_ended
+        {
+            running.push(process);
+        }
+
+        // A process that has exited meanwhile has left its children to this process. Only an empty
+        // result must be certain, so a stream of new orphans cannot keep this loop running.
+        if pending.is_empty() && (!has_read_orphans || running.is_empty()) {
+            has_read_orphans = true;
+            pending = unvisited_children_of(getpid());
+        }
+    }
+    running
+}
+
+/// Returns the children of all threads of a process, including zombies.
+fn children_of(parent: Pid) -> Vec<Pid> {
+    let Ok(threads) = fs::read_dir(format!("/proc/{parent}/task")) else { return Vec::new() };
+
+    let mut children = Vec::new();
+    for thread in threads.flatten() {
+        let list = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        children.extend(list.split_whitespace().flat_map(str::parse).map(Pid::from_raw));
+    }
+    children
+}
+
 /// Returns the running descendants of `ancestor`, except those in `excluded` and their descendants.
-pub(super) fn descendants(ancestor: Pid, excluded: &[Pid]) -> Vec<ProcessInfo> {
+fn descendants(ancestor: Pid, excluded: &[Pid]) -> Vec<ProcessInfo> {
     let mut remaining = all_processes();
     remaining.retain(|(process, _)| !excluded.contains(&process.pid));
 
@@ -178,6 +227,40 @@ mod tests {
         let ps = processes.find(|it| it.parent == getpid() && it.program == "ps").unwrap();
 
         assert_ne!(ps.group, getpgrp());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn listing_own_descendants_reads_no_other_processes() {
+        use std::io::Read;
+        use std::process::Stdio;
+
+        const OTHERS: usize = 500;
+        let read_calls = || -> usize {
+            let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+            counters.lines().find_map(|line| line.strip_prefix("syscr: ")).unwrap().parse().unwrap()
+        };
+
+        // The subshells exit when the pipe to their standard input closes.
+        let script =
+            format!("exec 3<&0; for _ in $(seq {OTHERS}); do read _ <&3 & done; echo; wait");
+        let mut command = Command::new("sh");
+        command.args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut shell = command.spawn().unwrap();
+        let shell_pid = Pid::from_raw(shell.id().cast_signed());
+        shell.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+        let before = read_calls();
+        let without_shell = own_descendants(&[shell_pid]);
+        let reads = read_calls() - before;
+        let with_shell = own_descendants(&[]);
+        shell.wait().unwrap();
+
+        let subshells =
+            |all: &[ProcessInfo]| all.iter().filter(|it| it.parent == shell_pid).count();
+        assert_eq!(subshells(&with_shell), OTHERS);
+        assert_eq!(subshells(&without_shell), 0);
+        assert!(reads < OTHERS, "{reads} reads");
     }
 
     #[test]

@@ -130,10 +130,11 @@ impl SupervisedCommand {
     }
 
     fn kill(&mut self) {
+        // The group comes first, because listing the processes takes time and needs `/proc`.
+        self.forward_signal(Signal::SIGKILL);
+
         let refusing = self.tree.kill();
         self.warn_once(&refusing);
-        // Fallback in case `/proc` does not list the processes.
-        self.forward_signal(Signal::SIGKILL);
     }
 
     /// Prints the processes that could not be signalled, if there are any.
@@ -376,12 +377,14 @@ impl SupervisedCommand {
 
         if !self.terminal.is_foreground() {
             if !has_job_control() {
+                self.kill();
+
                 let name = text::name(&self.name);
                 output::note(format_args!(
                     "{name}: the command was terminated because it needs a terminal and none is \
                      available"
                 ));
-                return self.kill();
+                return;
             }
 
             self.terminal.leave_to_shell();
