@@ -1,7 +1,8 @@
 # Long checks on real servers
 
 # $(call prove,FILTER,VARIABLES,OPTIONS) runs the tests on real servers that FILTER selects.
-# That includes the slow ones, which Cargo ignores by default.
+# That includes the slow ones, which Cargo ignores by default. The checks that resync nodes under
+# load add --release, because each resync copies up to 100,000 tombstones.
 prove = $(strip $(2) $(LONG_TEST) --test servers $(1) -- --nocapture $(if $(filter --ignored,$(3)),,--include-ignored) $(3))
 
 $(addprefix prove-,tokens counter replace rolling failover run jobs groups regions client restarts upgrade greed access page): need-redis
@@ -16,11 +17,11 @@ prove-counter:
 
 ## prove-replace: Replace every node with an empty server under load (ROLLS=3)
 prove-replace:
-	$(call prove,rolling::replace,ROLLS=$(or $(ROLLS),3))
+	$(call prove,rolling::replace --release,ROLLS=$(or $(ROLLS),3))
 
 ## prove-rolling: Restart proxies and nodes one at a time under load (ROLLS=5)
 prove-rolling:
-	$(call prove,rolling::rolling_restarts,ROLLS=$(or $(ROLLS),5),--test-threads 1)
+	$(call prove,rolling::rolling_restarts --release,ROLLS=$(or $(ROLLS),5),--test-threads 1)
 
 ## prove-failover: Check that 1,000 leases survive the failure of their proxy
 prove-failover:
@@ -36,7 +37,7 @@ prove-jobs:
 
 ## prove-groups: Migrate prefixes while nodes and proxies restart (DURATION=30m)
 prove-groups:
-	$(call prove,rolling::groups,DURATION=$(DURATION))
+	$(call prove,rolling::groups --release,DURATION=$(DURATION))
 
 ## prove-regions: Measure latency with nodes in one, two and three regions
 prove-regions:
@@ -50,7 +51,6 @@ prove-client:
 ## prove-restarts: Check exclusion over 500 restarts of nodes without persistence
 # Restarts one node at a time with 10,000 locks held, then with a million. Then erases majorities,
 # and repeats that run with the quarantine disabled to show that the check can fail.
-# The first two runs use a release build, because each resync copies up to 100,000 tombstones.
 prove-restarts: export RESTARTS_SEED := $(or $(RESTARTS_SEED),1)
 prove-restarts:
 	$(call prove,restarts::resync --release,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
