@@ -107,7 +107,7 @@ class Parsers(unittest.TestCase):
 
         self.assertIn("221.6 ms instead of 294.1 ms", few)
         self.assertIn("5.0 µs instead of 294.1 ms", many)
-        self.assertIn("657 grants and 6 node restarts. Overlaps without the quarantine: 9.", majority)
+        self.assertIn("657 grants and 6 node restarts. Overlaps with a quarter of the quarantine: 9.", majority)
 
     def test_upgrades_need_all_runs_of_each_release(self) -> None:
         self.assertIn("108,388 cycles and 72 restarts", parse("upgrade", recorded("upgrade") * 2))

@@ -34,7 +34,10 @@ def _majority(output: str) -> str:
     summary = r"(\d+) restarts in \d+ s, (\d+) grants, "
     restarts, grants = figures(summary + "0 overlaps", output)
     _, _, overlaps = figures(summary + r"([1-9]\d*) overlaps", output)
-    return f"No overlap in {grants} grants and {restarts} node restarts. Overlaps without the quarantine: {overlaps}."
+    return (
+        f"No overlap in {grants} grants and {restarts} node restarts. "
+        f"Overlaps with a quarter of the quarantine: {overlaps}."
+    )
 
 
 def _rolling(output: str, *, tests: int, events: str = "restarts") -> str:

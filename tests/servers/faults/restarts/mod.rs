@@ -3,7 +3,7 @@
 //!
 //! A node that may have lost locks must not vote until it is resynced or, if a majority lost data,
 //! until those locks have expired. `make prove-restarts` runs hundreds of restarts, and repeats the
-//! run with the quarantine disabled to show that the test then detects overlaps.
+//! run with a shortened quarantine to show that the test then detects overlaps.
 mod resync;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,14 +27,13 @@ use tonic::transport::Channel;
 const NODES: usize = 5;
 const NAMES: u32 = 150;
 const CLIENTS: usize = 48;
+const GRANTS_PER_ROUND: usize = 120;
 const MAX_TTL: Duration = Duration::from_secs(2);
 const TTL_FLAGS: [&str; 4] = ["--limits-max-ttl", "2s", "--limits-default-ttl", "2s"];
 
 /// How long two nodes are down together. Locks granted meanwhile are stored only on the other
 /// three.
 const OUTAGE_DURATION: Duration = Duration::from_millis(300);
-/// Delay between the return of the first two nodes and the restart of a third.
-const THIRD_RESTART_DELAY: Duration = Duration::from_millis(600);
 
 /// Returns the number of restarts requested by the `RESTARTS` environment variable, if set.
 fn wanted_restarts() -> Option<usize> {
@@ -171,8 +170,9 @@ async fn start(nodes: &[Arc<Mutex<Redis>>], index: usize) {
     is_done.await.unwrap();
 }
 
-/// Restarts two nodes and then a third, so that three of five lose their data within one lease's
-/// lifetime. Returns the number of restarts.
+/// Kills two nodes and then a third, and starts all three empty. Returns the number of restarts.
+///
+/// If the first two returned earlier, a resync would restore them and no quarantine would begin.
 async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usize {
     let mut order: Vec<usize> = (0..NODES).collect();
     order.shuffle(rng);
@@ -181,13 +181,11 @@ async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usiz
         kill(nodes, *node).await;
     }
     sleep(OUTAGE_DURATION).await;
-    for node in &order[..2] {
+    kill(nodes, order[2]).await;
+
+    for node in &order[..3] {
         start(nodes, *node).await;
     }
-
-    sleep(THIRD_RESTART_DELAY).await;
-    kill(nodes, order[2]).await;
-    start(nodes, order[2]).await;
 
     // Wait until the quarantine has ended, plus a margin.
     sleep(MAX_TTL + Duration::from_millis(rng.random_range(200..500))).await;
@@ -197,12 +195,13 @@ async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usiz
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow fault run"]
 async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
-    let wanted = wanted_restarts();
+    let wanted = wanted_restarts().unwrap_or(24);
     let seed = seed();
-    let quarantine_off = std::env::var("MUTANT").is_ok_and(|mutant| mutant == "quarantine-ignored");
+    let is_shortened =
+        std::env::var("MUTANT").is_ok_and(|mutant| mutant == "quarantine-ends-early");
     println!(
         "RESTARTS_SEED={seed}, nodes that lost data {}",
-        if quarantine_off { "vote at once" } else { "wait" }
+        if is_shortened { "vote too early" } else { "wait" }
     );
     let mut rng = StdRng::seed_from_u64(seed);
 
@@ -218,13 +217,15 @@ async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
 
     let mut restarts = 0;
     let mut last_report = Instant::now();
-    let is_done = |restarts| {
-        wanted.map_or(record.now() > Duration::from_secs(30), |wanted| restarts >= wanted)
-    };
-    while !is_done(restarts) {
-        let before = record.grants();
+    while restarts < wanted {
         restarts += restart_majority(&nodes, &mut rng).await;
-        until("grants to go on", || async { (record.grants() > before).then_some(()) }).await;
+        for proxy in &proxies {
+            proxy.wait_for_voting(NODES as u32).await;
+        }
+
+        // The next data loss must find locks that are held.
+        let enough = record.grants() + GRANTS_PER_ROUND;
+        until("grants to go on", || async { (record.grants() >= enough).then_some(()) }).await;
 
         if last_report.elapsed() > Duration::from_secs(10) {
             last_report = Instant::now();
@@ -245,11 +246,8 @@ async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
         record.now().as_secs()
     );
 
-    let min_grants_per_restart = if wanted.is_some() { 40 } else { 10 };
-    assert!(restarts >= 6, "too few restarts");
-    assert!(grants >= min_grants_per_restart * restarts, "too few grants");
-    if quarantine_off {
-        assert!(overlaps > 0, "no leases overlapped without the quarantine");
+    if is_shortened {
+        assert!(overlaps > 0, "no leases overlapped with a shortened quarantine");
     } else {
         assert_eq!(overlaps, 0);
     }
