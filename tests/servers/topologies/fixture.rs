@@ -161,8 +161,16 @@ pub async fn first_grant(proxy: &Proxy, request: AcquireRequest) -> (Instant, u6
     use redlockd::proto::acquire_response::Outcome;
 
     let client = proxy.client().await;
+    let printed = std::sync::Mutex::new(std::collections::HashSet::new());
+    let print_once = |status: &tonic::Status| {
+        if printed.lock().unwrap().insert(status.message().replace(char::is_numeric, "")) {
+            println!("the rival's request failed: {}", status.message());
+        }
+    };
+
     until("the rival's grant", || async {
-        match client.clone().acquire(request.clone()).await.ok()?.into_inner().outcome? {
+        let response = client.clone().acquire(request.clone()).await;
+        match response.inspect_err(print_once).ok()?.into_inner().outcome? {
             Outcome::Granted(lease) => Some((Instant::now(), token(&lease))),
             Outcome::Contended(_) => None,
         }
