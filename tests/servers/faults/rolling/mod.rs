@@ -14,14 +14,18 @@ mod upgrade;
 mod upgrade_policy;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::oracle::history::Fault;
 use crate::oracle::{Assumptions, check_history};
-use crate::support::{Cluster, Deployment, Proxy, Redis, until};
+use crate::support::{Cluster, Deployment, Proxy, Redis, until, until_within};
 use load::SteadyLoad;
 use nix::sys::signal::Signal;
 use recorder::CycleRecorder;
+
+/// Allows for copying a full set of tombstones on a busy machine. It is below the default `max_ttl`,
+/// so a quarantine cannot pass for a resync.
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(240);
 
 const NODES: usize = 5;
 const PROXIES: usize = 3;
@@ -80,7 +84,10 @@ impl RollingDeployment {
     async fn wait_until_healthy(&self) {
         for proxy in &self.proxies {
             proxy.ready().await;
-            proxy.wait_for_voting(NODES as u32).await;
+            until_within(RESYNC_TIMEOUT, "all nodes to vote", || async {
+                (proxy.nodes().await.voting as usize == NODES).then_some(())
+            })
+            .await;
         }
     }
 
