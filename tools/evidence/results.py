@@ -13,7 +13,7 @@ from .model import Check, EvidenceError
 NOT_CODE = ("*.md", "docs", "bench/micro", "tools/evidence", "tests")
 
 #: No check uses the packaging, the CI scripts or the client benchmarks.
-UNUSED_CODE = (".ci", ".github", "bench/clients", "deploy", "tools/deb", "tools/pgo", "tools/release")
+NOT_CHECKED = (".ci", ".github", "bench/clients", "deploy", "tools/deb", "tools/pgo", "tools/release")
 
 #: The variables of toolchains and package managers. Others, such as `BINARY`, `LEASES` or `MAKEFLAGS`,
 #: could change what a check tests.
@@ -32,7 +32,7 @@ class CodeChangedError(Exception):
 def hash_code(root: Path) -> str:
     """Hashes the working tree, including uncommitted changes and new files."""
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--"]
-    names = subprocess.check_output([*command, *(f":!{path}" for path in NOT_CODE + UNUSED_CODE)], cwd=root)
+    names = subprocess.check_output([*command, *(f":!{path}" for path in NOT_CODE + NOT_CHECKED)], cwd=root)
 
     digest = hashlib.sha256()
     for name in sorted(names.split(b"\0")):

@@ -172,7 +172,7 @@ async fn start(nodes: &[Arc<Mutex<Redis>>], index: usize) {
 
 /// Kills two nodes and then a third, and starts all three empty. Returns the number of restarts.
 ///
-/// If the first two returned earlier, a resync would restore them and no quarantine would begin.
+/// If the first two returned earlier, a resync could restore them before a quarantine begins.
 async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usize {
     let mut order: Vec<usize> = (0..NODES).collect();
     order.shuffle(rng);
