@@ -5,6 +5,7 @@ mod bootstrap;
 mod check;
 mod client;
 mod config;
+mod descendants;
 mod dev;
 mod drop_in_locks;
 mod environment;

@@ -7,12 +7,15 @@ use std::process::Command;
 use std::{fmt, fs};
 
 use nix::sys::signal::{SigSet, Signal};
-use nix::unistd::{Pid, getpgrp, getpid};
+use nix::unistd::{Pid, getpgid, getpgrp, getpid};
 
 use super::is_portable;
 
 /// The columns to request from `ps`. Each has this name on macOS, the BSDs and Linux.
 const PS_COLUMNS: &str = "pid,ppid,pgid,stat,ucomm";
+
+/// The number of fields between `pgrp` and `num_threads` in `/proc/PID/stat`.
+const FIELDS_BEFORE_THREAD_COUNT: usize = 14;
 
 /// An entry of the process table.
 #[derive(Clone, Debug)]
@@ -42,11 +45,14 @@ impl ProcessInfo {
 
         let mut fields = rest.split(' ');
         let state = fields.next()?;
-        let has_ended = matches!(state, "Z" | "X");
         let is_stopped = state == "T";
         let parent = Pid::from_raw(fields.next()?.parse().ok()?);
         let group = Pid::from_raw(fields.next()?.parse().ok()?);
         let pid = Pid::from_raw(pid.parse().ok()?);
+
+        // The state is that of the main thread, which can exit before the others.
+        let threads: u32 = fields.nth(FIELDS_BEFORE_THREAD_COUNT)?.parse().ok()?;
+        let has_ended = matches!(state, "Z" | "X") && threads <= 1;
 
         Some((Self { pid, parent, group, program: program.to_owned(), is_stopped }, has_ended))
     }
@@ -63,6 +69,14 @@ impl ProcessInfo {
         let program = Vec::from_iter(fields).join(" ");
 
         Some((Self { pid, parent, group, program, is_stopped }, has_ended))
+    }
+
+    /// Describes a process whose entry in `/proc` is unreadable, or returns `None` if it is gone.
+    ///
+    /// The mount option `hidepid` hides setuid programs and those that disable core dumps.
+    fn hidden(pid: Pid, parent: Pid) -> Option<Self> {
+        let group = getpgid(Some(pid)).ok()?;
+        Some(Self { pid, parent, group, program: "a hidden program".to_owned(), is_stopped: false })
     }
 }
 
@@ -100,19 +114,19 @@ pub(super) fn own_descendants(excluded: &[Pid]) -> Vec<ProcessInfo> {
 
     let mut visited: HashSet<Pid> = excluded.iter().copied().collect();
     let mut unvisited_children_of = |parent| {
-        VecDeque::from_iter(children_of(parent).into_iter().filter(|child| visited.insert(*child)))
+        let unvisited = children_of(parent).into_iter().filter(|child| visited.insert(*child));
+        VecDeque::from_iter(unvisited.map(|child| (child, parent)))
     };
 
     let mut running = Vec::new();
     let mut has_read_orphans = false;
     let mut pending = unvisited_children_of(getpid());
-    while let Some(pid) = pending.pop_front() {
+    while let Some((pid, parent)) = pending.pop_front() {
         pending.extend(unvisited_children_of(pid));
-        if let Some((process, has_ended)) = find(pid)
-            && !has_ended
-        {
-            running.push(process);
-        }
+        running.extend(match find(pid) {
+            Some((process, has_ended)) => (!has_ended).then_some(process),
+            None => ProcessInfo::hidden(pid, parent),
+        });
 
         // A process that has exited meanwhile has left its children to this process. Only an empty
         // result must be certain, so a stream of new orphans cannot keep this loop running.
@@ -263,15 +277,27 @@ mod tests {
         assert!(reads < OTHERS, "{reads} reads");
     }
 
+    fn parse_stat(program: &str, state: char, threads: u32) -> (ProcessInfo, bool) {
+        let stat =
+            format!("12 ({program}) {state} 3 4 5 0 -1 64 0 0 0 0 0 0 0 0 20 0 {threads} 0 9\n");
+        ProcessInfo::parse_stat(&stat).unwrap()
+    }
+
+    #[test]
+    fn a_process_ends_with_its_last_thread() {
+        assert!(!parse_stat("a", 'Z', 2).1);
+        assert!(parse_stat("a", 'Z', 1).1);
+        assert!(parse_stat("a", 'X', 0).1);
+    }
+
     #[test]
     fn process_names_may_contain_parentheses() {
-        let (process, has_ended) = ProcessInfo::parse_stat("12 (a) R (b) S 3 4 5 0 -1\n").unwrap();
+        let (process, has_ended) = parse_stat("a) R (b", 'S', 1);
         assert_eq!(
             (process.pid.as_raw(), process.parent.as_raw(), process.group.as_raw()),
             (12, 3, 4)
         );
         assert_eq!((process.program.as_str(), has_ended), ("a) R (b", false));
-        assert!(ProcessInfo::parse_stat("12 (a) Z 3 4 5").unwrap().1);
         assert!(
             ProcessInfo::parse_stat("").is_none() && ProcessInfo::parse_stat("12 (a) S").is_none()
         );
