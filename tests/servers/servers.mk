@@ -1,8 +1,8 @@
 # Long checks on real servers
 
 # $(call prove,FILTER,VARIABLES,OPTIONS) runs the tests on real servers that FILTER selects.
-# That includes the slow ones, which Cargo ignores by default. The checks that resync nodes under
-# load add --release, because each resync copies up to 100,000 tombstones.
+# That includes the slow ones, which Cargo ignores by default. The checks that resync nodes many
+# times under load add --release, because each resync copies up to 100,000 tombstones.
 prove = $(strip $(2) $(LONG_TEST) --test servers $(1) -- --nocapture $(if $(filter --ignored,$(3)),,--include-ignored) $(3))
 
 $(addprefix prove-,tokens counter replace rolling failover run jobs groups regions client restarts upgrade greed access page): need-redis

@@ -166,7 +166,8 @@ def _page(output: str) -> str:
     [percent] = figures(r"takes ([\d.]+) % of the time of a node", output)
     return (
         f"With {locks} locks held, {complete} of {loads} page loads counted all {waiters} waiters. "
-        f"They took a median of {median} and at most {longest}. The scan used {percent} % of the busiest node's time."
+        f"They took a median of {median} and at most {longest}. "
+        f"The first scan used {percent} % of the busiest node's time."
     )
 
 
