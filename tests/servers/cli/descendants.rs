@@ -1,6 +1,8 @@
-//! Tests that `redlockd run` terminates descendants that `/proc` does not show as running.
+//! Tests that `redlockd run` terminates descendants that are easy to miss on Linux.
 
 use std::process::Command;
+
+use redlockd_cli::platform;
 
 use super::DONE;
 use super::run::{run_command, run_job};
@@ -19,6 +21,9 @@ fn assert_terminated(output: &CommandOutput, program: &str) {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn a_process_whose_main_thread_has_exited_is_terminated() {
+    if platform::is_portable() {
+        return;
+    }
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/servers/cli/main_thread_exits.c");
     let directory = tempfile::tempdir().unwrap();
     let worker = directory.path().join("worker");
@@ -31,18 +36,71 @@ async fn a_process_whose_main_thread_has_exited_is_terminated() {
     assert_terminated(&output, "worker");
 }
 
+/// Runs `script` under a lock in new namespaces, from a shell that first runs `setup`.
+///
+/// Returns `None` if this machine does not allow that.
+async fn run_in_namespaces(setup: &str, script: &str) -> Option<CommandOutput> {
+    let namespaces = ["-rpf", "--mount-proc", "--kill-child", "sh", "-c"];
+    let probe = "ls /proc/thread-self/children /proc/sys/kernel/ns_last_pid";
+    let probe = [&namespaces[..], &[probe]].concat();
+    if platform::is_portable() || !toolchains::probe("a user namespace", "unshare", &probe) {
+        return None;
+    }
+
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let flags = ["--ttl", "4m", "--grace", "100s"];
+    let run = run_command(&[&deployment.proxy], &flags, &["sh", "-c", script]);
+
+    // `cat` keeps the namespace alive for as long as a leftover process can print.
+    let outer = format!(r#"({setup}; exec "$@") | cat"#);
+    let mut unshare = Command::new("unshare");
+    unshare.args(namespaces).args([&outer, "x", PROGRAM]).args(run.get_args());
+    Some(unshare.output().unwrap().into())
+}
+
 /// An empty mount over the process's directory imitates `hidepid`, which would need a second user.
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
-async fn a_process_that_proc_hides_is_terminated() {
-    if !toolchains::probe("a user namespace", "unshare", &["-rm", "true"]) {
-        return;
-    }
+async fn a_process_that_proc_hides_is_terminated_with_its_children() {
+    let script = "
+        child() (echo started; sleep 30; echo survived >&3)
+        parent() { child; true; }
+        (parent & mount -t tmpfs none /proc/$!) | read _
+    ";
+    let Some(output) = run_in_namespaces("exec 3>&1", script).await else { return };
+
+    assert_terminated(&output, "a hidden program");
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
+async fn a_process_with_the_pid_of_an_inherited_child_is_terminated() {
+    // Start times have a resolution of 10 ms.
+    let script = "
+        sleep 0.1
+        kill $INHERITED
+        while [ -e /proc/$INHERITED ]; do sleep 0.01; done
+        echo $((INHERITED - 1)) > /proc/sys/kernel/ns_last_pid
+        (sleep 30; echo survived) &
+    ";
+    let setup = "sleep 600 & export INHERITED=$!";
+    let Some(output) = run_in_namespaces(setup, script).await else { return };
+
+    assert_terminated(&output, "sh");
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs real-time signals")]
+async fn a_real_time_signal_ends_only_its_target() {
     let deployment = Deployment::nodes(1).patient().start().await;
-    let script = "(sleep 30; echo survived) & mount -t tmpfs none /proc/$!";
-    let run = run_command(&[&deployment.proxy], &["--grace", "200ms"], &["sh", "-c", script]);
+    let script = "
+        orphan=$(sleep 600 > /dev/null & echo $!)
+        kill -40 $orphan
+        while [ -e /proc/$orphan ]; do sleep 0.01; done
+        kill -41 $$
+    ";
 
-    let output = Command::new("unshare").args(["-rm", PROGRAM]).args(run.get_args()).output();
+    let output = run_job(&deployment.proxy, &[], &["sh", "-c", script]);
 
-    assert_terminated(&output.unwrap().into(), "a hidden program");
+    assert_eq!(output.code, 128 + 41, "{}", output.stderr);
 }

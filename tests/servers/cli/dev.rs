@@ -214,7 +214,7 @@ async fn five_nodes_are_the_default_and_one_may_die() {
         (state == "down").then_some(())
     })
     .await;
-    assert!(!is_running(victim));
+    until("its last thread to exit", || async { (!is_running(victim)).then_some(()) }).await;
 
     let second = dev.run(&["acquire", "orders/43", "--wait", "1m"]);
     assert_eq!(second.code, DONE, "{}", second.stderr);

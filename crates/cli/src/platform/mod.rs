@@ -11,6 +11,9 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 
+use nix::errno::Errno;
+use nix::libc;
+use nix::sys::wait::WaitStatus;
 use nix::unistd::{Pid, getpid, getppid};
 
 mod process_tree;
@@ -58,6 +61,28 @@ pub(crate) fn set_parent_death_signal(parent: Pid) -> io::Result<()> {
     nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
 
     if getppid() == parent { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
+}
+
+/// Returns the next exit or stop of any child, without waiting.
+///
+/// Reports a death by a real-time signal as the exit code that a shell would show. nix's `waitpid`
+/// would reap such a child and then fail, because its `Signal` type lacks those signals.
+pub(crate) fn poll_children() -> nix::Result<WaitStatus> {
+    let mut status = 0;
+    // SAFETY: the call writes only to `status`, which outlives it.
+    #[allow(unsafe_code)]
+    let result = unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG | libc::WUNTRACED) };
+    if Errno::result(result)? == 0 {
+        return Ok(WaitStatus::StillAlive);
+    }
+
+    let pid = Pid::from_raw(result);
+    match WaitStatus::from_raw(pid, status) {
+        Err(_) if libc::WIFSIGNALED(status) => {
+            Ok(WaitStatus::Exited(pid, 128 + libc::WTERMSIG(status)))
+        }
+        known => known,
+    }
 }
 
 /// Returns a command that starts this program again.

@@ -28,7 +28,7 @@ enum Tracking {
     /// Orphans are reparented to this process instead of to init, so no descendant can escape.
     Subreaper {
         /// The descendants that are older than the command, and do not belong to it.
-        preexisting: Vec<Pid>,
+        preexisting: Vec<ProcessInfo>,
     },
     /// Only the command's process group is known. Listing it is slow, so signals are sent first.
     Group { is_killed: bool },
@@ -51,8 +51,7 @@ impl ProcessTree {
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_child_subreaper(true);
 
-            let others = own_descendants(&[]);
-            Tracking::Subreaper { preexisting: others.iter().map(|process| process.pid).collect() }
+            Tracking::Subreaper { preexisting: own_descendants(&[]) }
         };
 
         let child = command.process_group(0).spawn()?;
@@ -62,7 +61,10 @@ impl ProcessTree {
     /// Returns the running processes.
     pub(crate) fn members(&self) -> Vec<ProcessInfo> {
         match &self.tracking {
-            Tracking::Subreaper { preexisting } => own_descendants(preexisting),
+            Tracking::Subreaper { preexisting } => {
+                let excluded = preexisting.iter().filter(|process| !process.is_replaced());
+                own_descendants(&Vec::from_iter(excluded.map(|process| process.pid)))
+            }
             Tracking::Group { .. } => group_members(self.leader),
         }
     }
@@ -103,7 +105,7 @@ impl ProcessTree {
 
         let mut members = self.members();
         members.retain(|process| process.group == self.leader || process.parent == getpid());
-        signal_each(members, &signals)
+        self.signal(members, &signals)
     }
 
     /// Waits up to `timeout` for the command's process group to obey a stop signal, and then sends
@@ -127,22 +129,39 @@ impl ProcessTree {
             let _ = killpg(self.leader, Signal::SIGKILL);
             return self.forbidden_in_group();
         }
-        signal_each(self.members(), &[Signal::SIGKILL])
+        self.signal(self.members(), &[Signal::SIGKILL])
+    }
+
+    /// Sends each signal once to each member. Returns those that the current user may not signal.
+    fn signal(&self, mut members: Vec<ProcessInfo>, signals: &[Signal]) -> Vec<ProcessInfo> {
+        // A signal to the group also reaches the children of hidden processes. The ID of an empty
+        // group can be reused.
+        if members.iter().any(|process| process.group == self.leader) {
+            for signal in signals {
+                let _ = killpg(self.leader, *signal);
+            }
+        }
+
+        for process in members.iter().filter(|process| process.group != self.leader) {
+            for signal in signals {
+                let _ = kill(process.pid, *signal);
+            }
+        }
+
+        members.retain(is_forbidden);
+        members
     }
 
     /// Returns the processes in the command's group that the current user may not signal.
     pub(crate) fn forbidden_in_group(&self) -> Vec<ProcessInfo> {
         let mut members = self.members_in_group();
         // `killpg` succeeds if it reaches any process of the group, so check each one.
-        members.retain(|process| kill(process.pid, None) == Err(Errno::EPERM));
+        members.retain(is_forbidden);
         members
     }
 }
 
-/// Sends `signals` to each process. Returns those that the current user may not signal.
-fn signal_each(mut processes: Vec<ProcessInfo>, signals: &[Signal]) -> Vec<ProcessInfo> {
-    processes.retain(|process| {
-        signals.iter().any(|signal| kill(process.pid, *signal) == Err(Errno::EPERM))
-    });
-    processes
+/// Returns whether the current user lacks the permission to signal `process`.
+fn is_forbidden(process: &ProcessInfo) -> bool {
+    kill(process.pid, None) == Err(Errno::EPERM)
 }

@@ -26,6 +26,8 @@ pub(crate) struct ProcessInfo {
     /// Executable name (the `comm` field).
     pub program: String,
     pub is_stopped: bool,
+    /// The start time in clock ticks since boot, or `None` if it is unknown.
+    started: Option<u64>,
 }
 
 impl fmt::Display for ProcessInfo {
@@ -54,7 +56,9 @@ impl ProcessInfo {
         let threads: u32 = fields.nth(FIELDS_BEFORE_THREAD_COUNT)?.parse().ok()?;
         let has_ended = matches!(state, "Z" | "X") && threads <= 1;
 
-        Some((Self { pid, parent, group, program: program.to_owned(), is_stopped }, has_ended))
+        let started = fields.nth(1)?.parse().ok();
+        let program = program.to_owned();
+        Some((Self { pid, parent, group, program, is_stopped, started }, has_ended))
     }
 
     /// Parses a line of `ps` with the [`PS_COLUMNS`], like [`Self::parse_stat`].
@@ -68,7 +72,7 @@ impl ProcessInfo {
         let is_stopped = state.starts_with('T');
         let program = Vec::from_iter(fields).join(" ");
 
-        Some((Self { pid, parent, group, program, is_stopped }, has_ended))
+        Some((Self { pid, parent, group, program, is_stopped, started: None }, has_ended))
     }
 
     /// Describes a process whose entry in `/proc` is unreadable, or returns `None` if it is gone.
@@ -76,7 +80,14 @@ impl ProcessInfo {
     /// The mount option `hidepid` hides setuid programs and those that disable core dumps.
     fn hidden(pid: Pid, parent: Pid) -> Option<Self> {
         let group = getpgid(Some(pid)).ok()?;
-        Some(Self { pid, parent, group, program: "a hidden program".to_owned(), is_stopped: false })
+        let program = "a hidden program".to_owned();
+        Some(Self { pid, parent, group, program, is_stopped: false, started: None })
+    }
+
+    /// Returns whether this process has exited and another has received its PID.
+    pub(super) fn is_replaced(&self) -> bool {
+        let current = find(self.pid).and_then(|(process, _)| process.started);
+        self.started.zip(current).is_some_and(|(started, current)| started != current)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::sys::wait::WaitStatus;
 use nix::unistd::getpid;
 use redlock_client::{Lease, LossReason};
 use redlock_types::clock;
@@ -323,7 +323,7 @@ impl SupervisedCommand {
     /// Also records the command's exit code, and handles a command that was stopped by a signal.
     fn reap(&mut self, lease: &Lease) -> Result<bool, CliError> {
         let has_children = loop {
-            match waitpid(None, Some(WaitPidFlag::WNOHANG | WaitPidFlag::WUNTRACED)) {
+            match platform::poll_children() {
                 Ok(WaitStatus::Exited(pid, code)) if pid == self.tree.leader => {
                     self.code = Some(ExitCode(u8::try_from(code).unwrap_or(u8::MAX)));
                 }
