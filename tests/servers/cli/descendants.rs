@@ -4,8 +4,8 @@ use std::process::Command;
 
 use redlockd_cli::platform;
 
-use super::DONE;
 use super::run::{run_command, run_job};
+use super::{DONE, assert_succeeded};
 use crate::support::*;
 
 /// Asserts that the leftover process printed nothing, and that `run` named it as `program`.
@@ -48,7 +48,7 @@ async fn run_in_namespaces(setup: &str, script: &str) -> Option<CommandOutput> {
     }
 
     let deployment = Deployment::nodes(1).patient().start().await;
-    let flags = ["--ttl", "4m", "--grace", "100s"];
+    let flags = ["--ttl", "1m", "--grace", "200ms"];
     let run = run_command(&[&deployment.proxy], &flags, &["sh", "-c", script]);
 
     // `cat` keeps the namespace alive for as long as a leftover process can print.
@@ -82,16 +82,33 @@ async fn a_process_with_the_pid_of_an_inherited_child_is_terminated() {
         while [ -e /proc/$INHERITED ]; do sleep 0.01; done
         echo $((INHERITED - 1)) > /proc/sys/kernel/ns_last_pid
         (sleep 30; echo survived) &
+        [ $! = $INHERITED ] || echo the PID was not reused
     ";
     let setup = "sleep 600 & export INHERITED=$!";
-    let Some(output) = run_in_namespaces(setup, script).await else { return };
 
-    assert_terminated(&output, "sh");
+    for (hide, program) in [("", "sh"), ("mount -t tmpfs none /proc/$!", "a hidden program")] {
+        let script = format!("{script} {hide}");
+        let Some(output) = run_in_namespaces(setup, &script).await else { return };
+
+        assert_terminated(&output, program);
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
+async fn a_hidden_inherited_child_is_not_terminated() {
+    let setup = "sleep 600 > /dev/null & mount -t tmpfs none /proc/$!";
+    let Some(output) = run_in_namespaces(setup, "true").await else { return };
+
+    assert_succeeded(&output);
 }
 
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs real-time signals")]
 async fn a_real_time_signal_ends_only_its_target() {
+    if platform::is_portable() {
+        return;
+    }
     let deployment = Deployment::nodes(1).patient().start().await;
     let script = "
         orphan=$(sleep 600 > /dev/null & echo $!)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
-use nix::unistd::{Pid, getpid};
+use nix::unistd::{Pid, getpgid, getpgrp, getpid};
 use redlock_types::clock;
 
 use super::is_portable;
@@ -62,7 +62,7 @@ impl ProcessTree {
     pub(crate) fn members(&self) -> Vec<ProcessInfo> {
         match &self.tracking {
             Tracking::Subreaper { preexisting } => {
-                let excluded = preexisting.iter().filter(|process| !process.is_replaced());
+                let excluded = preexisting.iter().filter(|process| is_still_unrelated(process));
                 own_descendants(&Vec::from_iter(excluded.map(|process| process.pid)))
             }
             Tracking::Group { .. } => group_members(self.leader),
@@ -105,7 +105,7 @@ impl ProcessTree {
 
         let mut members = self.members();
         members.retain(|process| process.group == self.leader || process.parent == getpid());
-        self.signal(members, &signals)
+        signal_each(members, &signals)
     }
 
     /// Waits up to `timeout` for the command's process group to obey a stop signal, and then sends
@@ -129,39 +129,38 @@ impl ProcessTree {
             let _ = killpg(self.leader, Signal::SIGKILL);
             return self.forbidden_in_group();
         }
-        self.signal(self.members(), &[Signal::SIGKILL])
-    }
 
-    /// Sends each signal once to each member. Returns those that the current user may not signal.
-    fn signal(&self, mut members: Vec<ProcessInfo>, signals: &[Signal]) -> Vec<ProcessInfo> {
         // A signal to the group also reaches the children of hidden processes. The ID of an empty
         // group can be reused.
+        let members = self.members();
         if members.iter().any(|process| process.group == self.leader) {
-            for signal in signals {
-                let _ = killpg(self.leader, *signal);
-            }
+            let _ = killpg(self.leader, Signal::SIGKILL);
         }
-
-        for process in members.iter().filter(|process| process.group != self.leader) {
-            for signal in signals {
-                let _ = kill(process.pid, *signal);
-            }
-        }
-
-        members.retain(is_forbidden);
-        members
+        signal_each(members, &[Signal::SIGKILL])
     }
 
     /// Returns the processes in the command's group that the current user may not signal.
     pub(crate) fn forbidden_in_group(&self) -> Vec<ProcessInfo> {
         let mut members = self.members_in_group();
         // `killpg` succeeds if it reaches any process of the group, so check each one.
-        members.retain(is_forbidden);
+        members.retain(|process| kill(process.pid, None) == Err(Errno::EPERM));
         members
     }
 }
 
-/// Returns whether the current user lacks the permission to signal `process`.
-fn is_forbidden(process: &ProcessInfo) -> bool {
-    kill(process.pid, None) == Err(Errno::EPERM)
+/// Sends `signals` to each process. Returns those that the current user may not signal.
+///
+/// Such a process gets no further signal, because SIGCONT would resume it without the permission.
+fn signal_each(mut processes: Vec<ProcessInfo>, signals: &[Signal]) -> Vec<ProcessInfo> {
+    processes.retain(|process| {
+        signals.iter().any(|signal| kill(process.pid, *signal) == Err(Errno::EPERM))
+    });
+    processes
+}
+
+/// Returns whether the PID of a preexisting process certainly does not belong to the command.
+///
+/// A hidden process has no known start time, but the command never shares this process's group.
+fn is_still_unrelated(process: &ProcessInfo) -> bool {
+    process.still_has_its_pid() || getpgid(Some(process.pid)) == Ok(getpgrp())
 }

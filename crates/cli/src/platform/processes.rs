@@ -84,10 +84,10 @@ impl ProcessInfo {
         Some(Self { pid, parent, group, program, is_stopped: false, started: None })
     }
 
-    /// Returns whether this process has exited and another has received its PID.
-    pub(super) fn is_replaced(&self) -> bool {
+    /// Returns whether the start time proves that no other process has received this one's PID.
+    pub(super) fn still_has_its_pid(&self) -> bool {
         let current = find(self.pid).and_then(|(process, _)| process.started);
-        self.started.zip(current).is_some_and(|(started, current)| started != current)
+        current.is_some() && current == self.started
     }
 }
 
