@@ -40,7 +40,7 @@ async fn a_process_whose_main_thread_has_exited_is_terminated() {
 ///
 /// Returns `None` if this machine does not allow that.
 async fn run_in_namespaces(setup: &str, script: &str) -> Option<CommandOutput> {
-    let namespaces = ["-rpf", "--mount-proc", "--kill-child", "sh", "-c"];
+    let namespaces = ["-rpf", "--mount-proc", "--kill-child", "bash", "-c"];
     let probe = "ls /proc/thread-self/children /proc/sys/kernel/ns_last_pid";
     let probe = [&namespaces[..], &[probe]].concat();
     if platform::is_portable() || !toolchains::probe("a user namespace", "unshare", &probe) {
@@ -52,8 +52,10 @@ async fn run_in_namespaces(setup: &str, script: &str) -> Option<CommandOutput> {
     let run = run_command(&[&deployment.proxy], &flags, &["sh", "-c", script]);
 
     // `cat` keeps the namespace alive for as long as a leftover process can print.
-    let outer = format!(r#"({setup}; exec "$@") | cat"#);
+    let outer = format!(r#"set -o pipefail; ({setup}; exec "$@") | cat"#);
     let mut unshare = Command::new("unshare");
+    unshare.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    reset_signals(&mut unshare);
     unshare.args(namespaces).args([&outer, "x", PROGRAM]).args(run.get_args());
     Some(unshare.output().unwrap().into())
 }
@@ -101,6 +103,21 @@ async fn a_hidden_inherited_child_is_not_terminated() {
     let Some(output) = run_in_namespaces(setup, "true").await else { return };
 
     assert_succeeded(&output);
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
+async fn the_group_is_terminated_although_proc_belongs_to_another_namespace() {
+    // The inner namespace gets no `/proc` of its own. Its PIDs must differ from the outer ones.
+    let setup = r#"
+        echo 1000 > /proc/sys/kernel/ns_last_pid
+        set -- unshare -pf bash -o pipefail -c 'for _ in {1..9}; do (:); done; "$@" | cat' x "$@""#;
+    let Some(output) = run_in_namespaces(setup, "(sleep 30; echo survived) &").await else {
+        return;
+    };
+
+    assert_succeeded(&output);
+    assert_eq!(output.stdout, "");
 }
 
 #[tokio::test]

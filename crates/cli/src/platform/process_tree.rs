@@ -11,7 +11,7 @@ use nix::unistd::{Pid, getpgid, getpgrp, getpid};
 use redlock_types::clock;
 
 use super::is_portable;
-use super::processes::{ProcessInfo, group_members, own_descendants};
+use super::processes::{ProcessInfo, group_members, own_descendants, proc_shows_own_pids};
 use super::watchdog::{KillScope, Watchdog};
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -44,7 +44,7 @@ impl ProcessTree {
             Err(_) => None,
         };
 
-        let tracking = if is_portable() {
+        let tracking = if is_portable() || !proc_shows_own_pids() {
             Tracking::Group { is_killed: false }
         } else {
             // If this fails, only processes that leave the process group can escape.

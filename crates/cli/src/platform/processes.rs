@@ -25,6 +25,7 @@ pub(crate) struct ProcessInfo {
     pub group: Pid,
     /// Executable name (the `comm` field).
     pub program: String,
+    /// Also true if the state is unknown, because waiting for a stop could then only time out.
     pub is_stopped: bool,
     /// The start time in clock ticks since boot, or `None` if it is unknown.
     started: Option<u64>,
@@ -81,7 +82,7 @@ impl ProcessInfo {
     fn hidden(pid: Pid, parent: Pid) -> Option<Self> {
         let group = getpgid(Some(pid)).ok()?;
         let program = "a hidden program".to_owned();
-        Some(Self { pid, parent, group, program, is_stopped: false, started: None })
+        Some(Self { pid, parent, group, program, is_stopped: true, started: None })
     }
 
     /// Returns whether the start time proves that no other process has received this one's PID.
@@ -105,6 +106,11 @@ pub(crate) fn is_ancestor(pid: Pid) -> bool {
     // Without a subreaper, only the process group connects an orphan to its ancestors.
     let stand_in = if is_portable() { getpgrp() } else { getpid() };
     descendants(pid, &[]).iter().any(|process| [getpid(), stand_in].contains(&process.pid))
+}
+
+/// Returns whether `/proc` belongs to the PID namespace of this process.
+pub(super) fn proc_shows_own_pids() -> bool {
+    fs::read_link("/proc/self").is_ok_and(|target| target == Path::new(&getpid().to_string()))
 }
 
 /// Returns the running processes of a process group.
