@@ -433,6 +433,8 @@ async fn commands_per_cycle(
         });
         // One `INFO` is this test's own.
         counts.entry("info".to_owned()).and_modify(|count| *count -= 1);
+        // `MULTI` and `EXEC` count as one call, like the `EVALSHA` that they replace.
+        counts.remove("multi");
         counts.retain(|_, count| *count > 0);
         cycles.push(counts);
     }
