@@ -16,7 +16,7 @@ const CATCHERS: [(&str, &str); 14] = [
     ("lowest-slot-always-votes", "a_starting_proxy_prefers_the_slot"),
     ("failover-changes-the-voting-slot", "a_shared_primary_keeps_its_voting_slot"),
     ("slot-events-are-broadcast", "watch_reports_no_grant_for_a_refused_attempt"),
-    ("subscription-outlives-connection", "watch_reports_a_gap_and_follows_its_slot"),
+    ("subscription-outlives-connection", "watch_on_a_slot_recovers_from_a_killed_connection"),
     ("one-sentinel-decides", "the_primary_of_a_minority_is_never_written_to"),
     ("sentinel-answers-never-expire", "locking_stops_while_no_majority_answers"),
     ("sentinels-are-counted-by-address", "a_sentinel_with_two_addresses_counts_once"),
