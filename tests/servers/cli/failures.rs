@@ -258,15 +258,17 @@ async fn command_that_cannot_be_signalled_is_reported() {
     let deployment = Deployment::nodes(3).patient().start().await;
 
     let directory = tempfile::tempdir().unwrap();
-    let install = |name: &str, from: &std::path::Path, mode| {
+    // A child process writes the file. Otherwise, another test's fork could inherit the open
+    // descriptor, and executing the file would fail with `ETXTBSY`.
+    let install = |name: &str, from: &str, mode: &str| {
         let file = directory.path().join(name);
-        std::fs::copy(from, &file).unwrap();
-        std::fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+        let status = Command::new("install").args(["-m", mode, from]).arg(&file).status().unwrap();
+        assert!(status.success(), "cannot install {from}: {status}");
         file
     };
     std::fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
-    let program = install("redlockd", PROGRAM.as_ref(), 0o755);
-    let other = install("other", "/usr/bin/setpriv".as_ref(), 0o4755);
+    let program = install("redlockd", PROGRAM, "755");
+    let other = install("other", "/usr/bin/setpriv", "4755");
 
     let mut command = Command::new(program);
     command.args([
