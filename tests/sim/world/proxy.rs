@@ -139,6 +139,11 @@ pub fn exclusive(name: &str, client: &str, ttl: Ttl) -> LockRequest {
 }
 
 impl LockRequest {
+    /// Returns how long a proxy may keep making attempts, for a unary call or in a session.
+    pub fn attempt_window(&self) -> Duration {
+        self.wait + SPLIT_VOTE_ALLOWANCE
+    }
+
     /// Converts the request into the coordinator's form, with `received` as its arrival time.
     pub fn spec(&self, received: Instant) -> AcquireRequest {
         AcquireRequest {
@@ -524,7 +529,7 @@ impl Proxy {
         valid_until: impl FnOnce(Duration, Validity) -> RunTime,
     ) -> Option<Result<Granted, &'static str>> {
         let received = self.coordinator.now();
-        let allowance = want.wait + SPLIT_VOTE_ALLOWANCE + RESPONSE_ALLOWANCE;
+        let allowance = want.attempt_window() + RESPONSE_ALLOWANCE;
         let entered =
             self.enter(format!("acquire {} by {}", want.name.as_str(), want.client), allowance);
 

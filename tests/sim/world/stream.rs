@@ -324,7 +324,7 @@ impl ProxyEnd {
                     seq,
                     seq,
                     format!("acquire {} by {}", want.name.as_str(), want.client),
-                    want.wait,
+                    want.attempt_window(),
                 );
                 ClientRequest::Acquire(want.spec(received).into(), max_hold)
             }
