@@ -282,6 +282,15 @@ fn wanted_seeds() -> u64 {
     env_number("SIM_SEEDS").unwrap_or(sample_of(DEFAULT_SEEDS))
 }
 
+/// Replays a run in which a session acquires a lock whose old key is on two of four nodes.
+#[test]
+fn a_session_acquire_may_retry_a_split_vote() {
+    let variant = RunVariant::Faults(Some(SevereFault::MajorityLosesKeys));
+    let result = run_one(756_107_312, FencingCounterKind::Designated, variant);
+
+    assert!(result.violations.is_empty(), "{:#?}", result.violations);
+}
+
 #[test]
 fn every_guarantee_holds_under_baseline_faults() {
     match env_number("SIM_SEED") {
