@@ -204,6 +204,14 @@ pub struct Contended {
     /// Reason that the holder gave in `AcquireRequest.reason`. Set only together with `hold_left`.
     #[prost(string, tag = "8")]
     pub reason: ::prost::alloc::string::String,
+    /// Whether the holder is a copy of this request, with the same `request_id` and `attempt`. This
+    /// happens when a service mesh or a gRPC retry policy resends an Acquire whose response was lost.
+    /// Retry once with a higher `attempt`, which takes over that lease.
+    ///
+    /// Always false for a shared lock, for a request that was queued behind another waiter, and before
+    /// version 0.1.8.
+    #[prost(bool, tag = "9")]
+    pub held_by_same_request: bool,
 }
 /// Request to release a lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1481,6 +1489,7 @@ pub mod lock_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -1571,7 +1580,7 @@ pub mod lock_service_client {
         /// Safe to retry, at any proxy, with the same `request_id` and a higher `attempt`. Only the
         /// response to the highest attempt is valid, regardless of the order in which responses arrive.
         /// Without a `request_id`, a retry after a lost response finds the lock held until its TTL
-        /// expires.
+        /// expires. An automatic retry does not raise `attempt`: see `Contended.held_by_same_request`.
         ///
         /// A cancelled call leaves no lock behind, unless the complete response was already on the
         /// network. In that case the lease expires after its TTL.
@@ -1813,6 +1822,7 @@ pub mod lock_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LockServiceServer.
@@ -1823,7 +1833,7 @@ pub mod lock_service_server {
         /// Safe to retry, at any proxy, with the same `request_id` and a higher `attempt`. Only the
         /// response to the highest attempt is valid, regardless of the order in which responses arrive.
         /// Without a `request_id`, a retry after a lost response finds the lock held until its TTL
-        /// expires.
+        /// expires. An automatic retry does not raise `attempt`: see `Contended.held_by_same_request`.
         ///
         /// A cancelled call leaves no lock behind, unless the complete response was already on the
         /// network. In that case the lease expires after its TTL.
@@ -2401,6 +2411,7 @@ pub mod batch_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -2525,6 +2536,7 @@ pub mod batch_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with BatchServiceServer.
@@ -2713,6 +2725,7 @@ pub mod call_batch_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -2843,6 +2856,7 @@ pub mod call_batch_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with CallBatchServiceServer.
@@ -3882,6 +3896,7 @@ pub mod operator_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -4174,6 +4189,7 @@ pub mod operator_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with OperatorServiceServer.
@@ -4695,6 +4711,7 @@ pub mod settings_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -4857,6 +4874,7 @@ pub mod settings_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with SettingsServiceServer.
@@ -5111,6 +5129,7 @@ pub mod recovery_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5238,6 +5257,7 @@ pub mod recovery_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RecoveryServiceServer.
@@ -5430,6 +5450,7 @@ pub mod hold_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5558,6 +5579,7 @@ pub mod hold_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with HoldServiceServer.
