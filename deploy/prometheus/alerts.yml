@@ -6,6 +6,13 @@
 #   nodes.drift_factor = 0.002  RedlockClockDrift (half the factor)
 #   limits.max_ttl = 5m         RedlockNodeQuarantined, RedlockNodeForeign (twice the TTL)
 #
+# Several installations may share the job. Rules therefore aggregate `without` the labels of a proxy,
+# and keep all other target labels. If another label differs between the proxies of one installation,
+# add it to each list that starts with `instance, pod`.
+#
+# If a target label has the name of a metric's label, such as `node`, Prometheus renames the latter
+# to `exported_node`. Rules accept both names.
+#
 # The node rules compare with `offset 30s`, so that the resync of a newly added node does not make
 # them pending.
 #
@@ -33,15 +40,25 @@ groups:
             http://{{ $labels.instance }}/livez from the Prometheus host (metrics_listen binds to
             loopback by default).
 
+      # Service discovery removes the target of a deleted pod, so the second term looks back an hour.
+      # It matches only on labels that no rollout changes, and allows for targets that gained one.
       - alert: RedlockNoProxy
-        expr: sum by (job) (up{job="redlockd"}) == 0 or absent(up{job="redlockd"})
+        expr: >-
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, node)
+          (up{job="redlockd"}) == 0
+          or (group without (instance, pod, pod_template_hash, host, hostname, zone, version, node)
+          (max_over_time(up{job="redlockd"}[1h]))
+          unless on (cluster, namespace, env, app_kubernetes_io_instance)
+          (up{job="redlockd"} or group by (cluster, namespace) (up{job="redlockd"})
+          or group by (cluster, namespace, env) (up{job="redlockd"})))
+          or on (job) absent(up{job="redlockd"})
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: All proxies of job {{ $labels.job }} are down
+          summary: All proxies of an installation in job {{ $labels.job }} are down
           description: >-
-            Prometheus cannot scrape any proxy of job {{ $labels.job }}, or has no such target.
+            Prometheus cannot scrape any proxy with the labels of this alert, or has no such target.
             Clients may be unable to acquire or renew locks. First step: start a proxy if none is
             running, since any proxy serves every lock. If proxies are running, check the Prometheus
             targets page.
@@ -79,7 +96,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Proxy {{ $labels.instance }} cannot load its changed {{ $labels.file }} file
+          summary: >-
+            Proxy {{ $labels.instance }} cannot load its changed
+            {{ or $labels.exported_file $labels.file }} file
           description: >-
             {{ $labels.instance }} still uses the previous version, and may fail to start with the
             current one. First step: read the error in the proxy's log, and fix the file.
@@ -130,8 +149,8 @@ groups:
       - alert: RedlockQuorumAtRisk
         expr: >-
           redlock_quorum_margin == 0 and redlock_quorum_margin offset 30s <= 0
-          unless count without (group) (redlock_group_quorum_margin == 0)
-          == count without (group) (redlock_group_quorum_margin == 0
+          unless ignoring (group) count without (group, exported_group) (redlock_group_quorum_margin == 0)
+          == count without (group, exported_group) (redlock_group_quorum_margin == 0
           and (redlock_group_nodes < 3 or redlock_group_nodes offset 30s < 3))
         for: 1m
         labels:
@@ -152,55 +171,71 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Proxy {{ $labels.instance }} cannot use Redis server {{ $labels.node }}
+          summary: >-
+            Proxy {{ $labels.instance }} cannot use Redis server
+            {{ or $labels.exported_node $labels.node }}
           description: >-
-            As seen from {{ $labels.instance }}, {{ $labels.node }} (a lock node or the designated
-            counter's server) is down, is unresponsive, rejects writes or cannot vote. First step:
-            run curl 'http://{{ $labels.instance }}/readyz?verbose' for the reason. If other proxies
-            reach the server, check this proxy's network. Otherwise start or replace the server.
+            As seen from {{ $labels.instance }}, {{ or $labels.exported_node $labels.node }} (a lock
+            node or the designated counter's server) is down, is unresponsive, rejects writes or
+            cannot vote. First step: run curl 'http://{{ $labels.instance }}/readyz?verbose' for the
+            reason. If other proxies reach the server, check this proxy's network. Otherwise start
+            or replace the server.
 
       # Drop the reason label, so that a change of reason does not restart the timer.
       - alert: RedlockNodeQuarantined
         expr: >-
-          max without (reason) (redlock_node_quarantined{reason!="foreign"}) == 1
-          and max without (reason) (redlock_node_quarantined{reason!="foreign"} offset 30s) == 1
+          max without (reason, exported_reason)
+          (redlock_node_quarantined{reason!="foreign",exported_reason!="foreign"}) == 1
+          and max without (reason, exported_reason)
+          (redlock_node_quarantined{reason!="foreign",exported_reason!="foreign"} offset 30s) == 1
         for: 9m
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.node }} has been unable to vote at {{ $labels.instance }} for 10 minutes
+          summary: >-
+            Node {{ or $labels.exported_node $labels.node }} has been unable to vote at
+            {{ $labels.instance }} for 10 minutes
           description: >-
-            {{ $labels.instance }} has not counted the votes of {{ $labels.node }} for longer than a
-            default quarantine. First step: run curl 'http://{{ $labels.instance }}/readyz?verbose'
-            for the reason and the remaining time. If that time does not decrease, the node keeps
-            restarting, evicting keys or stepping its clock. Check its log, memory and time
-            synchronization.
+            {{ $labels.instance }} has not counted the votes of
+            {{ or $labels.exported_node $labels.node }} for longer than a default quarantine. First
+            step: run curl 'http://{{ $labels.instance }}/readyz?verbose' for the reason and the
+            remaining time. If that time does not decrease, the node keeps restarting, evicting keys
+            or stepping its clock. Check its log, memory and time synchronization.
 
       # The label value `foreign` belongs to the state that the commands call `unfit`.
       - alert: RedlockNodeForeign
         expr: >-
-          redlock_node_quarantined{reason="foreign"} == 1
-          and redlock_node_quarantined{reason="foreign"} offset 30s == 1
-          unless ignoring (reason) (redlock_node_standby == 1 or redlock_node_standby offset 30s == 1)
+          (redlock_node_quarantined{reason="foreign"} or redlock_node_quarantined{exported_reason="foreign"}) == 1
+          and redlock_node_quarantined offset 30s == 1
+          unless ignoring (reason, exported_reason)
+          (redlock_node_standby == 1 or redlock_node_standby offset 30s == 1)
         for: 9m
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.node }} does not match the configuration of proxy {{ $labels.instance }}
+          summary: >-
+            Node {{ or $labels.exported_node $labels.node }} does not match the configuration of
+            proxy {{ $labels.instance }}
           description: >-
-            The membership record on {{ $labels.node }} does not match the configuration of
-            {{ $labels.instance }}, so the node's votes do not count. This rarely resolves itself.
-            First step: run curl 'http://{{ $labels.instance }}/readyz?verbose' to see the
-            difference. Compare nodes.urls, nodes.names, fencing.counter and the version with those
-            of the other proxies.
+            The membership record on {{ or $labels.exported_node $labels.node }} does not match the
+            configuration of {{ $labels.instance }}, so the node's votes do not count. This rarely
+            resolves itself. First step: run curl 'http://{{ $labels.instance }}/readyz?verbose' to
+            see the difference. Compare nodes.urls, nodes.names, fencing.counter and the version
+            with those of the other proxies.
 
       # Every proxy counts the same new Redis process, but only one counts a lossless failover. The
       # delay lets Prometheus scrape that proxy.
       - alert: RedlockNodeRestarted
         expr: >-
-          max by (job, node) (increase(redlock_node_restarts_total[10m])) > 0
-          unless max by (job, node) (round(increase(redlock_node_restarts_total[10m])))
-          <= sum by (job, node) (round(increase(redlock_node_lossless_failovers_total[11m])))
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          (label_replace(increase(redlock_node_restarts_total[10m]),
+          "node", "$1", "exported_node", "(.+)")) > 0
+          unless max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          (label_replace(round(increase(redlock_node_restarts_total[10m])),
+          "node", "$1", "exported_node", "(.+)"))
+          <= sum without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          (label_replace(round(increase(redlock_node_lossless_failovers_total[11m])),
+          "node", "$1", "exported_node", "(.+)"))
         for: 1m
         labels:
           severity: info
@@ -214,9 +249,11 @@ groups:
       # increase() misses a resumption that precedes the first scrape of a new proxy.
       - alert: RedlockNodeResumed
         expr: >-
-          max by (job, node) (increase(redlock_node_resumptions_after_use_total[10m]) > 0
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          (label_replace(increase(redlock_node_resumptions_after_use_total[10m]) > 0
           or (redlock_node_resumptions_after_use_total > 0
-          and on (job, instance) time() - process_start_time_seconds < 600))
+          and ignoring (node, exported_node) time() - process_start_time_seconds < 600),
+          "node", "$1", "exported_node", "(.+)"))
         for: 0m
         labels:
           severity: warning
@@ -229,7 +266,10 @@ groups:
             the cause.
 
       - alert: RedlockNodeEvicting
-        expr: max by (job, node) (increase(redlock_node_evicted_keys_total[10m])) > 0
+        expr: >-
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          (label_replace(increase(redlock_node_evicted_keys_total[10m]),
+          "node", "$1", "exported_node", "(.+)")) > 0
         for: 0m
         labels:
           severity: warning
@@ -241,12 +281,16 @@ groups:
             Redis more memory, or move the locks to a server with maxmemory-policy noeviction.
 
       - alert: RedlockManyLongHolds
-        expr: max by (job, group) (redlock_group_hold_index_entries) > 75000
+        expr: >-
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, node)
+          (redlock_group_hold_index_entries) > 75000
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: Node group {{ $labels.group }} is approaching its limit of long holds
+          summary: >-
+            Node group {{ or $labels.exported_group $labels.group }} is approaching its limit of
+            long holds
           description: >-
             A node lists {{ $value }} long holds, and refuses new ones at 100000. They include
             drop-in locks with a timeout above limits.max_ttl. First step: find them with `redlockd
@@ -255,39 +299,45 @@ groups:
 
       - alert: RedlockNodeSlow
         expr: >-
-          1 - rate(redlock_node_request_duration_seconds_bucket{op="batch",le="0.5"}[2m])
-          / ignoring (le) rate(redlock_node_request_duration_seconds_count{op="batch"}[2m])
+          1 - (rate(redlock_node_request_duration_seconds_bucket{op="batch",le="0.5"}[2m])
+          or rate(redlock_node_request_duration_seconds_bucket{exported_op="batch",le="0.5"}[2m]))
+          / ignoring (le) rate(redlock_node_request_duration_seconds_count[2m])
           > 0.05
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: Redis server {{ $labels.node }} responds slowly to {{ $labels.instance }}
+          summary: >-
+            Redis server {{ or $labels.exported_node $labels.node }} responds slowly to
+            {{ $labels.instance }}
           description: >-
             {{ $value | humanizePercentage }} of the calls from {{ $labels.instance }} to
-            {{ $labels.node }} took longer than 500 ms, the default nodes.timeout. A slow minority of
-            nodes has no effect, but a slow majority affects every grant. First step: compare the
-            round-trip times in `redlockd nodes`. If one server is slow, check its SLOWLOG, disk and
-            CPU. If all are slow, check the proxy's host.
+            {{ or $labels.exported_node $labels.node }} took longer than 500 ms, the default
+            nodes.timeout. A slow minority of nodes has no effect, but a slow majority affects every
+            grant. First step: compare the round-trip times in `redlockd nodes`. If one server is
+            slow, check its SLOWLOG, disk and CPU. If all are slow, check the proxy's host.
 
       # The proxy discards a few replies when a node joins or leaves. The offsets keep such a
       # burst from making the alert pending.
       - alert: RedlockNodeErrors
         expr: >-
-          rate(redlock_node_errors_total{kind=~"server_error|mailbox_full"}[2m]) > 0
+          (rate(redlock_node_errors_total{kind=~"server_error|mailbox_full"}[2m])
+          or rate(redlock_node_errors_total{exported_kind=~"server_error|mailbox_full"}[2m])) > 0
           and rate(redlock_node_errors_total[4m] offset 5m) > 0
           and rate(redlock_node_errors_total[5m] offset 9m) > 0
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: Operations on {{ $labels.node }} are failing ({{ $labels.kind }})
+          summary: >-
+            Operations on {{ or $labels.exported_node $labels.node }} are failing
+            ({{ or $labels.exported_kind $labels.kind }})
           description: >-
-            Operations from {{ $labels.instance }} on {{ $labels.node }} are failing at
-            {{ $value | printf "%.2g" }} per second, although the server may be reported as up.
-            First step: for server_error, run `redlockd check` to find missing permissions, and INFO
-            memory to see whether the server is full. For mailbox_full, the server cannot keep up
-            with the load (see RedlockNodeSlow).
+            Operations from {{ $labels.instance }} on {{ or $labels.exported_node $labels.node }}
+            are failing at {{ $value | printf "%.2g" }} per second, although the server may be
+            reported as up. First step: for server_error, run `redlockd check` to find missing
+            permissions, and INFO memory to see whether the server is full. For mailbox_full, the
+            server cannot keep up with the load (see RedlockNodeSlow).
 
       # The threshold matches that of `redlockd check`.
       - alert: RedlockClockOffset
@@ -296,13 +346,15 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The clocks of {{ $labels.node }} and {{ $labels.instance }} differ
+          summary: >-
+            The clocks of {{ or $labels.exported_node $labels.node }} and {{ $labels.instance }}
+            differ
           description: >-
-            The wall clock of {{ $labels.node }} differs from that of {{ $labels.instance }} by
-            {{ $value | humanizeDuration }}. An offset alone is safe, but correcting it with a
-            forward step stops the node from voting for up to limits.max_ttl. First step: find the
-            host with the wrong time (the proxy's, if all nodes differ), and slew its clock instead
-            of stepping it.
+            The wall clock of {{ or $labels.exported_node $labels.node }} differs from that of
+            {{ $labels.instance }} by {{ $value | humanizeDuration }}. An offset alone is safe, but
+            correcting it with a forward step stops the node from voting for up to limits.max_ttl.
+            First step: find the host with the wrong time (the proxy's, if all nodes differ), and
+            slew its clock instead of stepping it.
 
       - alert: RedlockClockDrift
         expr: abs(redlock_node_clock_drift_ratio) > 0.001
@@ -310,12 +362,15 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The clocks of {{ $labels.node }} and {{ $labels.instance }} are drifting apart
+          summary: >-
+            The clocks of {{ or $labels.exported_node $labels.node }} and {{ $labels.instance }} are
+            drifting apart
           description: >-
-            The clock rates of {{ $labels.node }} and {{ $labels.instance }} differ by
-            {{ $value | humanizePercentage }}. Above nodes.drift_factor (0.2% by default), the node
-            can lose its vote. First step: check the node's time synchronization. If all nodes drift
-            equally from this proxy, check the proxy's host instead.
+            The clock rates of {{ or $labels.exported_node $labels.node }} and
+            {{ $labels.instance }} differ by {{ $value | humanizePercentage }}. Above
+            nodes.drift_factor (0.2% by default), the node can lose its vote. First step: check the
+            node's time synchronization. If all nodes drift equally from this proxy, check the
+            proxy's host instead.
 
   - name: redlockd-tokens
     rules:
@@ -341,37 +396,73 @@ groups:
     rules:
       - alert: RedlockUnavailable
         expr: >-
-          sum without (outcome) (rate(redlock_requests_total{outcome="unavailable"}[2m]))
-          / sum without (outcome) (rate(redlock_requests_total[2m]))
+          sum without (outcome, exported_outcome) (rate(redlock_requests_total{outcome="unavailable"}[2m])
+          or rate(redlock_requests_total{exported_outcome="unavailable"}[2m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_requests_total[2m]))
           > 0.05
-          unless sum without (outcome) (rate(redlock_requests_total{outcome="unavailable"}[1m]))
-          / sum without (outcome) (rate(redlock_requests_total[1m]))
+          unless sum without (outcome, exported_outcome) (rate(redlock_requests_total{outcome="unavailable"}[1m])
+          or rate(redlock_requests_total{exported_outcome="unavailable"}[1m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_requests_total[1m]))
           == 0
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: Proxy {{ $labels.instance }} is failing {{ $labels.rpc }} requests with UNAVAILABLE
+          summary: >-
+            Proxy {{ $labels.instance }} is failing {{ or $labels.exported_rpc $labels.rpc }}
+            requests with UNAVAILABLE
           description: >-
-            {{ $value | humanizePercentage }} of the {{ $labels.rpc }} requests at
-            {{ $labels.instance }} fail with UNAVAILABLE. The cause is a missing quorum, a missing
-            fencing token, an attempt that outlasts the TTL, or a shutdown. First step: run curl
-            'http://{{ $labels.instance }}/readyz?verbose'. If the proxy is ready, run `redlockd
-            acquire` through it. The error lists the reply of each node.
+            {{ $value | humanizePercentage }} of the {{ or $labels.exported_rpc $labels.rpc }}
+            requests at {{ $labels.instance }} fail with UNAVAILABLE. The cause is a missing quorum,
+            a missing fencing token, an attempt that outlasts the TTL, or a shutdown. First step:
+            run curl 'http://{{ $labels.instance }}/readyz?verbose'. If the proxy is ready, run
+            `redlockd acquire` through it. The error lists the reply of each node.
+
+      # A waiter that gives up can abandon its last attempt, so each raises the threshold. It stops
+      # at half of the attempts, because such a waiter has first completed another one.
+      - alert: RedlockAttemptsAbandoned
+        expr: >-
+          sum without (outcome, exported_outcome) (rate(redlock_attempts_total{outcome="abandoned"}[2m])
+          or rate(redlock_attempts_total{exported_outcome="abandoned"}[2m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_attempts_total[2m]))
+          > 0.05
+          unless sum without (outcome, exported_outcome) (rate(redlock_attempts_total{outcome="abandoned"}[2m])
+          or rate(redlock_attempts_total{exported_outcome="abandoned"}[2m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_attempts_total[2m]))
+          <= 0.05 + clamp_max(sum without (outcome) (rate(redlock_waits_given_up_total[2m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_attempts_total[2m])), 0.45)
+          unless sum without (outcome, exported_outcome) (rate(redlock_attempts_total{outcome="abandoned"}[1m])
+          or rate(redlock_attempts_total{exported_outcome="abandoned"}[1m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_attempts_total[1m]))
+          == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Acquire requests at {{ $labels.instance }} time out before Redis responds
+          description: >-
+            {{ $value | humanizePercentage }} of the attempts at {{ $labels.instance }} are
+            abandoned, because the caller's deadline passes or it cancels. These callers get no
+            lock. First step: compare the round-trip times in `redlockd nodes` with the callers'
+            deadlines. Fix the slow servers, or raise the deadlines.
 
       - alert: RedlockOverloaded
-        expr: rate(redlock_requests_total{outcome="resource_exhausted"}[2m]) > 0
+        expr: >-
+          (rate(redlock_requests_total{outcome="resource_exhausted"}[2m])
+          or rate(redlock_requests_total{exported_outcome="resource_exhausted"}[2m])) > 0
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: Proxy {{ $labels.instance }} is rejecting {{ $labels.rpc }} requests
+          summary: >-
+            Proxy {{ $labels.instance }} is rejecting {{ or $labels.exported_rpc $labels.rpc }}
+            requests
           description: >-
             {{ $labels.instance }} has reached a limit and rejects {{ $value | printf "%.2g" }}
-            {{ $labels.rpc }} requests per second with RESOURCE_EXHAUSTED. First step: compare
-            redlock_waiters with limits.max_waiters and limits.max_waiters_per_name, and
-            redlock_inflight_requests with limits.max_inflight. Then add proxies, raise the limit,
-            or find the source of the load.
+            {{ or $labels.exported_rpc $labels.rpc }} requests per second with RESOURCE_EXHAUSTED.
+            First step: compare redlock_waiters with limits.max_waiters and
+            limits.max_waiters_per_name, and redlock_inflight_requests with limits.max_inflight.
+            Then add proxies, raise the limit, or find the source of the load.
 
       # Callers that skip a held lock do not wait, so they do not count. Up to 6 waits per minute are
       # ignored, such as those of standby jobs.
@@ -407,11 +498,15 @@ groups:
 
       - alert: RedlockRenewalsFailing
         expr: >-
-          sum without (outcome) (rate(redlock_requests_total{rpc="Renew",outcome!~"renewed|invalid_argument"}[2m]))
-          / sum without (outcome) (rate(redlock_requests_total{rpc="Renew"}[2m]))
+          sum without (outcome, exported_outcome) (rate(redlock_requests_total{
+          outcome!~"renewed|invalid_argument",exported_outcome!~"renewed|invalid_argument"}[2m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_requests_total[2m]))
           > 0.05
-          unless sum without (outcome) (rate(redlock_requests_total{rpc="Renew",outcome!~"renewed|invalid_argument"}[1m]))
-          / sum without (outcome) (rate(redlock_requests_total{rpc="Renew"}[1m]))
+          and sum without (outcome, exported_outcome)
+          (redlock_requests_total{rpc="Renew"} or redlock_requests_total{exported_rpc="Renew"})
+          unless sum without (outcome, exported_outcome) (rate(redlock_requests_total{
+          outcome!~"renewed|invalid_argument",exported_outcome!~"renewed|invalid_argument"}[1m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_requests_total[1m]))
           == 0
         for: 5m
         labels:
@@ -429,22 +524,28 @@ groups:
       # that were adopted, reached max_hold, were revoked, or whose client disconnected or lost its
       # permission.
       - alert: RedlockLeasesLost
-        expr: increase(redlock_leases_lost_total{reason!~"adopted|max_hold|no_keep_alive|not_allowed|revoked"}[10m]) > 0
+        expr: >-
+          increase(redlock_leases_lost_total{reason!~"adopted|max_hold|no_keep_alive|not_allowed|revoked",
+          exported_reason!~"adopted|max_hold|no_keep_alive|not_allowed|revoked"}[10m]) > 0
         for: 0m
         labels:
           severity: warning
         annotations:
-          summary: Leases were lost at {{ $labels.instance }} ({{ $labels.reason }})
+          summary: >-
+            Leases were lost at {{ $labels.instance }}
+            ({{ or $labels.exported_reason $labels.reason }})
           description: >-
             About {{ $value | printf "%.0f" }} lease(s) were lost at {{ $labels.instance }} in the
-            last 10 minutes ({{ $labels.reason }}). Another client may have held the lock while the
-            holder was still working. First step: for not_held_by_quorum, check for renewals after
-            the TTL, node restarts and deleted keys. For no_quorum, check the nodes. For too_late,
-            see RedlockNodeSlow or raise the TTL.
+            last 10 minutes ({{ or $labels.exported_reason $labels.reason }}). Another client may
+            have held the lock while the holder was still working. First step: for
+            not_held_by_quorum, check for renewals after the TTL, node restarts and deleted keys.
+            For no_quorum, check the nodes. For too_late, see RedlockNodeSlow or raise the TTL.
 
       # A holder ends its work by its own clock, so no proxy counts a lease that an outage has ended.
       - alert: RedlockRenewalsWithoutQuorum
-        expr: increase(redlock_renewals_total{outcome="no_quorum"}[10m]) > 0
+        expr: >-
+          (increase(redlock_renewals_total{outcome="no_quorum"}[10m])
+          or increase(redlock_renewals_total{exported_outcome="no_quorum"}[10m])) > 0
         for: 0m
         labels:
           severity: warning
@@ -471,9 +572,12 @@ groups:
 
       - alert: RedlockReleasedTooLate
         expr: >-
-          sum without (outcome) (rate(redlock_requests_total{rpc="Release",outcome="not_held"}[2m]))
-          / sum without (outcome) (rate(redlock_requests_total{rpc="Release"}[2m]))
+          sum without (outcome, exported_outcome) (rate(redlock_requests_total{outcome="not_held"}[2m])
+          or rate(redlock_requests_total{exported_outcome="not_held"}[2m]))
+          / sum without (outcome, exported_outcome) (rate(redlock_requests_total[2m]))
           > 0.05
+          and sum without (outcome, exported_outcome)
+          (redlock_requests_total{rpc="Release"} or redlock_requests_total{exported_rpc="Release"})
         for: 15m
         labels:
           severity: warning

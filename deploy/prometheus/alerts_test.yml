@@ -1,5 +1,6 @@
 # A firing and a non-firing case for every rule in alerts.yml. Run them with `make test-alerts`.
 # Each series has one sample per minute: '0+6x15' rises from 0 to 90 in steps of 6.
+# `make test-operations` repeats every case with more target labels, and beside other installations.
 
 rule_files:
   - alerts.yml
@@ -59,13 +60,13 @@ tests:
           - exp_labels:
               job: redlockd
               severity: critical
-            exp_annotations:
-              summary: All proxies of job redlockd are down
+            exp_annotations: &no_proxy
+              summary: All proxies of an installation in job redlockd are down
               description: >-
-                Prometheus cannot scrape any proxy of job redlockd, or has no such target. Clients
-                may be unable to acquire or renew locks. First step: start a proxy if none is
-                running, since any proxy serves every lock. If proxies are running, check the
-                Prometheus targets page.
+                Prometheus cannot scrape any proxy with the labels of this alert, or has no such
+                target. Clients may be unable to acquire or renew locks. First step: start a proxy
+                if none is running, since any proxy serves every lock. If proxies are running, check
+                the Prometheus targets page.
 
   - name: "RedlockNoProxy: fires when there is no target"
     interval: 1m
@@ -80,13 +81,32 @@ tests:
           - exp_labels:
               job: redlockd
               severity: critical
-            exp_annotations:
-              summary: All proxies of job redlockd are down
-              description: >-
-                Prometheus cannot scrape any proxy of job redlockd, or has no such target. Clients
-                may be unable to acquire or renew locks. First step: start a proxy if none is
-                running, since any proxy serves every lock. If proxies are running, check the
-                Prometheus targets page.
+            exp_annotations: *no_proxy
+
+  - name: "RedlockNoProxy: fires when service discovery removes the last target"
+    interval: 1m
+    input_series:
+      - series: 'up{job="redlockd",instance="p1:9464"}'
+        values: '1x2 stale'
+    alert_rule_test:
+      - { eval_time: 3m, alertname: RedlockNoProxy, exp_alerts: [] }
+      - eval_time: 4m
+        alertname: RedlockNoProxy
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              severity: critical
+            exp_annotations: *no_proxy
+
+  - name: "RedlockNoProxy: ignores a rollout that changes or adds target labels"
+    interval: 1m
+    input_series:
+      - series: 'up{job="redlockd",instance="p1:9464",revision="1"}'
+        values: '1x2 stale'
+      - series: 'up{job="redlockd",instance="p2:9464",revision="2",app_kubernetes_io_instance="locks"}'
+        values: '_x2 1x8'
+    alert_rule_test:
+      - { eval_time: 8m, alertname: RedlockNoProxy, exp_alerts: [] }
 
   - name: "RedlockNoProxy: ignores partial outages, short outages and other jobs"
     interval: 1m
@@ -945,6 +965,66 @@ tests:
       - { eval_time: 6m, alertname: RedlockUnavailable, exp_alerts: [] }
       - { eval_time: 7m, alertname: RedlockUnavailable, exp_alerts: [] }
       - { eval_time: 12m, alertname: RedlockUnavailable, exp_alerts: [] }
+
+  - name: "RedlockAttemptsAbandoned: fires for 6 of 100 attempts, and for waiters that finish none"
+    interval: 1m
+    input_series:
+      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="abandoned"}'
+        values: '0+6x10'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="granted"}'
+        values: '0+94x10'
+      - series: 'redlock_waits_given_up_total{job="redlockd",instance="p1:9464"}'
+        values: '0x10'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p2:9464",outcome="abandoned"}'
+        values: '0+50x10'
+      - series: 'redlock_waits_given_up_total{job="redlockd",instance="p2:9464"}'
+        values: '0+50x10'
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RedlockAttemptsAbandoned, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: RedlockAttemptsAbandoned
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              instance: p1:9464
+              severity: critical
+            exp_annotations:
+              summary: Acquire requests at p1:9464 time out before Redis responds
+              description: >-
+                6% of the attempts at p1:9464 are abandoned, because the caller's deadline passes or
+                it cancels. These callers get no lock. First step: compare the round-trip times in
+                `redlockd nodes` with the callers' deadlines. Fix the slow servers, or raise the
+                deadlines.
+          - exp_labels:
+              job: redlockd
+              instance: p2:9464
+              severity: critical
+            exp_annotations:
+              summary: Acquire requests at p2:9464 time out before Redis responds
+              description: >-
+                100% of the attempts at p2:9464 are abandoned, because the caller's deadline passes or
+                it cancels. These callers get no lock. First step: compare the round-trip times in
+                `redlockd nodes` with the callers' deadlines. Fix the slow servers, or raise the
+                deadlines.
+
+  - name: "RedlockAttemptsAbandoned: ignores 4 of 100 attempts, waiters that cancel, and one burst"
+    interval: 1m
+    input_series:
+      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="abandoned"}'
+        values: '0+4x10'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="granted"}'
+        values: '0+96x10'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p2:9464",outcome="abandoned"}'
+        values: '0+45x10'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p2:9464",outcome="contended"}'
+        values: '0+55x10'
+      - series: 'redlock_waits_given_up_total{job="redlockd",instance="p2:9464"}'
+        values: '0+45x10'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p3:9464",outcome="abandoned"}'
+        values: '0 500x9'
+    alert_rule_test:
+      - { eval_time: 6m, alertname: RedlockAttemptsAbandoned, exp_alerts: [] }
+      - { eval_time: 10m, alertname: RedlockAttemptsAbandoned, exp_alerts: [] }
 
   - name: "RedlockOverloaded: fires at 6 rejections per minute"
     interval: 1m

@@ -1,14 +1,11 @@
 """Replays recorded and constructed series through the alert rules and the dashboard's tiles."""
 
-import json
-import re
 import signal
 from itertools import accumulate
 
 from harness import (
     BINARY,
     PATIENT,
-    REPO,
     RESUME,
     Proxy,
     Redis,
@@ -20,33 +17,15 @@ from harness import (
     three_servers,
 )
 
-from .manifests import RULES, Document
-
-# The series that depend on the speed of the machine.
-TIMINGS = re.compile(r"_clock_|node_request_duration")
-COUNTER = re.compile(r"_(total|count|sum|bucket)\b")
-TARGET = 'job="redlockd",instance="proxy"'
-
-
-def series(name: str, values: str) -> Document:
-    metric, _, labels = name.rstrip("}").partition("{")
-    return {"series": f"{metric}{{{TARGET},{labels}}}", "values": values}
-
-
-def tiles() -> list[Document]:
-    panels = json.loads((REPO / "deploy/grafana/redlockd.json").read_text())["panels"]
-    return [panel for panel in panels if panel["type"] == "stat"]
-
-
-def query_of(tile: Document) -> str:
-    return str(tile["targets"][0]["expr"]).replace("$proxy", ".*").replace("$__rate_interval", "4m")
+from .manifests import Document
+from .monitoring import COUNTER, expect, query_of, repeat, run_rule_tests, series, tile_query, tiles
 
 
 def tile_problems() -> list[str]:
     """Returns one query for each tile with a green range. It has a result unless the tile is green."""
     queries = []
     for panel in tiles():
-        value = query_of(panel)
+        value = query_of(panel["targets"][0])
         steps = panel["fieldConfig"]["defaults"]["thresholds"]["steps"]
         if steps[0]["color"] == "green":
             queries.append(f"absent(({value}) < {steps[1]['value']})")
@@ -58,11 +37,9 @@ def tile_problems() -> list[str]:
 class Replay(SandboxTest):
     def assert_no_results(self, queries: list[str], inputs: list[Document], interval: str) -> None:
         """Evaluates the rules for 20 minutes, and then the queries."""
-        checks = [{"expr": query, "eval_time": "20m", "exp_samples": []} for query in queries]
+        checks = [expect(query, {}) for query in queries]
         test = {"interval": interval, "input_series": [series("up", "1x80"), *inputs], "promql_expr_test": checks}
-        file = self.directory / "test.yml"
-        file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": interval, "tests": [test]}))
-        run("promtool", "test", "rules", file)
+        run_rule_tests(self.directory, [test], interval)
 
 
 class HealthyUse(Replay):
@@ -95,11 +72,7 @@ class HealthyUse(Replay):
         before = proxy.scrape()
         self.use(proxy)
 
-        inputs = []
-        for name, value in proxy.scrape().items():
-            if not TIMINGS.search(name):
-                step = value - before.get(name, 0) if COUNTER.search(name) else 0
-                inputs.append(series(name, f"{value:f}+{step:f}x20"))
+        inputs = repeat(before, proxy.scrape())
         self.assert_no_results(["count_over_time(ALERTS[20m])", *tile_problems()], inputs, "1m")
 
 
@@ -115,7 +88,7 @@ class ShortOutage(Replay):
 
         counters = {name: value for name, value in proxy.scrape().items() if COUNTER.search(name)}
         inputs = [series(name, f"{before.get(name, 0):f}x15 {value:f}x5") for name, value in counters.items()]
-        (tile,) = (query_of(tile) for tile in tiles() if tile["title"].startswith("Leases lost"))
+        tile = tile_query("Leases lost or at risk")
         alert = 'ALERTS{alertname="RedlockRenewalsWithoutQuorum",alertstate="firing"}'
         self.assert_no_results([f"absent({alert})", f"absent(({tile}) >= 1)"], inputs, "1m")
 
@@ -138,10 +111,40 @@ class NoProxy(Replay):
             self.assertNotEqual(color, "green", tile["title"])
 
     def test_the_quorum_has_no_value_after_one_failed_scrape(self) -> None:
-        (quorum,) = (query_of(tile) for tile in tiles() if tile["title"] == "Quorum")
+        quorum = tile_query("Quorum")
         inputs = [series("redlock_group_quorum_margin", "1x79 stale"), series("redlock_group_nodes", "3x79 stale")]
         never_had_a_value = f"absent_over_time(({quorum})[1m:15s])"
         self.assert_no_results([quorum, never_had_a_value], inputs, "15s")
+
+
+class FirstTile(Replay):
+    def assert_shows(self, text: str, inputs: list[Document]) -> None:
+        """Evaluates the tile for `inputs` beside a healthy installation."""
+        tile = tiles()[0]
+        names = tile["fieldConfig"]["defaults"]["mappings"][-1]["options"]
+        (value,) = (value for value, shown in names.items() if shown["text"] == text)
+
+        staging = 'job="redlockd",instance="proxy",namespace="staging"'
+        healthy = [series(name, "1x20", staging) for name in ("up", "redlock_group_quorum_margin")]
+        check = expect(query_of(tile["targets"][0]), {"{}": int(value)})
+        run_rule_tests(
+            self.directory, [{"interval": "1m", "input_series": healthy + inputs, "promql_expr_test": [check]}]
+        )
+
+    def test_it_shows_the_worst_installation(self) -> None:
+        production = 'job="redlockd",instance="proxy",namespace="production"'
+        cases = [
+            ("granted", "up", "1x20"),
+            ("no proxy", "up", "0x20"),
+            ("no proxy", "up", "1x10 stale"),
+            ("no quorum", "redlock_quorum_margin", "-1x20"),
+            ("failing", 'redlock_acquire_duration_seconds_count{outcome="unavailable"}', "0+1x20"),
+            ("failing", 'redlock_attempts_total{outcome="abandoned"}', "0+1x20"),
+            ("server down", 'redlock_node_up{node="counter:6379"}', "0x20"),
+        ]
+        for text, name, values in cases:
+            with self.subTest(name, values=values):
+                self.assert_shows(text, [series(name, values, production)])
 
 
 class EndedProblem(Replay):
@@ -157,6 +160,8 @@ class EndedProblem(Replay):
         ('redlock_node_errors_total{kind="server_error"}', 50, 0),
         ('redlock_node_request_duration_seconds_bucket{op="batch",le="0.5"}', 0, 5),
         ('redlock_node_request_duration_seconds_count{op="batch"}', 50, 5),
+        ('redlock_attempts_total{outcome="abandoned"}', 50, 0),
+        ('redlock_attempts_total{outcome="granted"}', 0, 5),
         ("redlock_fencing_unavailable_total", 50, 0),
         ("redlock_fencing_tokens_total", 0, 5),
         ("redlock_waits_given_up_total", 50, 0),
@@ -171,7 +176,7 @@ class EndedProblem(Replay):
             inputs.append(series(name, " ".join(map(str, totals))))
 
         queries = [
-            'absent(count(ALERTS{alertstate="firing"} offset 3m) == 9)',
+            'absent(count(ALERTS{alertstate="firing"} offset 3m) == 10)',
             'ALERTS{severity="critical"} offset 2m',
             "ALERTS offset 1m",
         ]

@@ -11,6 +11,8 @@ spec:
   selector:
     matchLabels:
       {{- include "redlockd.selector" . | nindent 6 }}
+  # The rules use this label to distinguish releases in one namespace.
+  podTargetLabels: [app.kubernetes.io/instance]
   podMetricsEndpoints:
     - port: metrics
       interval: 15s
