@@ -2,10 +2,12 @@
 //! covers connections from clients. Both reload their files when these change.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use redlock_types::tls_error;
 use rustls::RootCertStore;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
@@ -20,6 +22,12 @@ pub(crate) mod unverified;
 pub struct TlsError {
     file: PathBuf,
     message: String,
+}
+
+/// Returns ring's algorithms, which fred and tonic also use.
+#[allow(deprecated, reason = "ring lacks post-quantum key exchange, but is the only TLS stack")]
+fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 fn file_error(file: &Path, what: impl ToString) -> TlsError {

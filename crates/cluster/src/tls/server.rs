@@ -143,7 +143,7 @@ impl ServerTlsFiles {
         &self,
         protocols: AlpnProtocols,
     ) -> Result<(Arc<ServerConfig>, Option<Duration>), TlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = super::crypto_provider();
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| file_error(Path::new("TLS"), error))?;
