@@ -106,7 +106,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           readinessProbe:
-            httpGet: {path: "/readyz?exclude=full", port: metrics}
+            httpGet: {path: "/readyz?exclude=full&exclude=counter", port: metrics}
             periodSeconds: 2
             timeoutSeconds: 2
           # There is no CPU limit, because a throttled proxy renews leases late.

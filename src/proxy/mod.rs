@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use redlockd_cluster::coordinator::ReadinessCheck;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::task::spawn_boxed;
@@ -293,7 +294,9 @@ async fn run_housekeeping(
         registry.upkeep();
         coordinator.run_maintenance();
 
-        let is_ready = coordinator.ready().is_ok();
+        // A channel with health checks sends no call to a proxy that is not serving, not even a
+        // renewal.
+        let is_ready = coordinator.check_readiness(ReadinessCheck::KEEPS_LEASES).is_ok();
         // Set the status only when it changes, because every update notifies health watchers.
         if last_reported != Some(is_ready) {
             last_reported = Some(is_ready);

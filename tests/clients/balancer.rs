@@ -147,7 +147,8 @@ fn haproxy_config(uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> String {
 fn haproxy_tcp_config(listeners: &[(u16, &[&Proxy])]) -> String {
     let mut config = "global\nnoreuseport\nmaxconn 4096\ndefaults\nmode tcp\nbalance first\n\
         timeout connect 5s\ntimeout client 50s\ntimeout server 50s\ntimeout check 5s\n\
-        option redispatch\noption httpchk GET /readyz\ndefault-server inter 500ms\n"
+        option redispatch\noption httpchk GET /readyz?exclude=full&exclude=counter\n\
+        default-server inter 500ms\n"
         .to_owned();
 
     for (port, pool) in listeners {

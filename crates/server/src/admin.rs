@@ -150,7 +150,8 @@ async fn metrics(
 }
 
 /// Handles `/readyz`: 200 if locks can be granted, otherwise 503 with the reasons. `?verbose` adds
-/// a line per node, and `?exclude=full` accepts servers that are out of memory.
+/// a line per node. `?exclude=full` accepts servers that are out of memory, and `?exclude=counter`
+/// accepts the outage of a counter server.
 async fn ready(
     State(admin): State<AdminService>,
     headers: HeaderMap,
@@ -172,8 +173,12 @@ async fn ready(
 }
 
 fn requested_check(query: &str) -> ReadinessCheck {
-    let allows_full = query.split('&').any(|parameter| parameter == "exclude=full");
-    if allows_full { ReadinessCheck::AllowFull } else { ReadinessCheck::Strict }
+    let has = |wanted| query.split('&').any(|parameter| parameter == wanted);
+
+    let mut check = ReadinessCheck::GRANTS_LOCKS;
+    check.ignores_full = has("exclude=full");
+    check.ignores_counter = has("exclude=counter");
+    check
 }
 
 fn is_verbose(query: &str) -> bool {

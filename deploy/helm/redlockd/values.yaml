@@ -76,7 +76,7 @@ securityContext:
 
 terminationGracePeriodSeconds: 30
 
-# Merged into the default probe, which gets /readyz?exclude=full every 2 seconds.
+# Merged into the default probe, which gets /readyz?exclude=full&exclude=counter every 2 seconds.
 readinessProbe: {}
 
 # There is no CPU limit, because a throttled proxy renews leases late.

@@ -166,7 +166,7 @@ class Chart(SandboxTest):
             return proxy_pod(render_chart(**values))["spec"]["containers"][0]["readinessProbe"]
 
         timing = {"periodSeconds": 2, "timeoutSeconds": 2}
-        get = {"path": "/readyz?exclude=full", "port": "metrics", "scheme": "HTTP"}
+        get = {"path": "/readyz?exclude=full&exclude=counter", "port": "metrics", "scheme": "HTTP"}
         # An upgrade with --reuse-values can lack these keys.
         self.assertEqual(probe(readinessProbe=None, topologySpreadConstraints=None), timing | {"httpGet": get})
 

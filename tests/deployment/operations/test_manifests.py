@@ -21,7 +21,7 @@ class Manifests(SandboxTest):
     def test_the_readiness_probes_accept_a_full_server(self) -> None:
         for folder in (manifests.BASE, manifests.SMALL):
             (container,) = manifests.proxy_pod(manifests.kustomize(folder))["spec"]["containers"]
-            self.assertEqual(container["readinessProbe"]["httpGet"]["path"], "/readyz?exclude=full")
+            self.assertEqual(container["readinessProbe"]["httpGet"]["path"], "/readyz?exclude=full&exclude=counter")
 
     def test_only_the_manifest_with_a_certificate_declares_tls(self) -> None:
         service = manifests.only("Service", manifests.kustomize(manifests.BASE))

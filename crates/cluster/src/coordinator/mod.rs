@@ -106,6 +106,8 @@ pub struct Coordinator {
     /// active.
     scan_locks: Vec<tokio::sync::Mutex<Option<Instant>>>,
     counter: FencingCounter,
+    /// Whether the counter server worked for a coordinator that this one has replaced.
+    counter_worked_before_reload: bool,
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
     attempts: acquire::attempt_limiter::AttemptLimiter,
@@ -251,6 +253,7 @@ impl Coordinator {
             scan_locks: links.iter().map(|_| tokio::sync::Mutex::default()).collect(),
             links,
             counter,
+            counter_worked_before_reload: previous.is_some_and(Self::counter_has_worked),
             env,
             metrics,
             attempts: acquire::attempt_limiter::AttemptLimiter::default(),
@@ -435,7 +438,7 @@ impl Coordinator {
     /// Checks that locks can be granted: a quorum can vote, the fencing counter is usable and the
     /// proxy is not shutting down. The error lists every unmet condition.
     pub fn ready(&self) -> Result<(), Vec<String>> {
-        self.check_readiness(ReadinessCheck::Strict)
+        self.check_readiness(ReadinessCheck::GRANTS_LOCKS)
     }
 
     pub(crate) fn check_readiness(&self, check: ReadinessCheck) -> Result<(), Vec<String>> {
@@ -443,7 +446,8 @@ impl Coordinator {
 
         if let FencingCounter::Designated(fence) = &self.counter {
             let link = fence.link();
-            if !check.accepts(link) {
+            let is_ignored = check.ignores_counter && self.counter_has_worked();
+            if !is_ignored && !check.accepts(link) {
                 let problem = if link.is_up() { "rejects writes" } else { "is unreachable" };
                 reasons.push(format!("the fencing counter at {} {problem}", link.address()));
             }

@@ -15,20 +15,27 @@ use crate::node::link::NodeLink;
 /// The key that [`Coordinator::probe_writes`] sets. Nothing reads it.
 const WRITE_PROBE_KEY: &str = "redlockd:about:probe";
 
-/// The conditions that a server must meet to count towards the proxy's readiness.
+/// The outages that a readiness check ignores, because held leases survive them. Not offered to
+/// users.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum ReadinessCheck {
-    /// The server can grant new locks.
-    Strict,
-    /// The server may be out of memory, because it then still renews and releases held locks.
-    AllowFull,
+pub struct ReadinessCheck {
+    /// Whether a server may be out of memory.
+    pub ignores_full: bool,
+    /// Whether a counter server that has worked before may be unreachable or reject writes.
+    pub ignores_counter: bool,
 }
 
 impl ReadinessCheck {
+    /// The check that the proxy can grant new locks.
+    pub const GRANTS_LOCKS: Self = Self { ignores_full: false, ignores_counter: false };
+
+    /// The check that the proxy can renew and release leases.
+    pub const KEEPS_LEASES: Self = Self { ignores_full: true, ignores_counter: true };
+
     pub(super) fn accepts(self, link: &NodeLink) -> bool {
-        link.can_serve() || (self == Self::AllowFull && link.is_only_full())
+        link.can_serve() || (self.ignores_full && link.is_only_full())
     }
 }
 
@@ -102,6 +109,14 @@ impl Coordinator {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the group's counter server has accepted a write since the process started.
+    ///
+    /// Until then, a failure may be a mistake in `fencing.url`, which must halt a rollout.
+    pub(super) fn counter_has_worked(&self) -> bool {
+        let FencingCounter::Designated(counter) = &self.counter else { return false };
+        self.counter_worked_before_reload || counter.link().has_accepted_writes()
     }
 
     /// Returns whether the counter server is reachable and writable, or `true` if there is none.

@@ -217,10 +217,10 @@ impl NodeGroupRouter {
     ///
     /// One healthy group is enough, because another proxy would not help callers of a failed group.
     pub fn ready(&self) -> Result<(), Vec<String>> {
-        self.check_readiness(ReadinessCheck::Strict)
+        self.check_readiness(ReadinessCheck::GRANTS_LOCKS)
     }
 
-    /// Checks the groups like [`Self::ready`], but counts the servers that pass `check`.
+    /// Checks the groups like [`Self::ready`], but ignores the outages in `check`.
     #[doc(hidden)]
     pub fn check_readiness(&self, check: ReadinessCheck) -> Result<(), Vec<String>> {
         let problems: Vec<_> = self.iter().map(|group| self.check_group(group, check)).collect();
@@ -237,7 +237,7 @@ impl NodeGroupRouter {
     /// Returns the reasons why `group` cannot grant some or all of its locks. Empty if it is
     /// healthy.
     pub fn group_problems(&self, group: &NodeGroup) -> Vec<String> {
-        self.check_group(group, ReadinessCheck::Strict)
+        self.check_group(group, ReadinessCheck::GRANTS_LOCKS)
     }
 
     fn check_group(&self, group: &NodeGroup, check: ReadinessCheck) -> Vec<String> {

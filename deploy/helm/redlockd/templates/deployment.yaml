@@ -6,7 +6,7 @@
 {{- $readiness := dict "periodSeconds" 2 "timeoutSeconds" 2 }}
 {{- $customReadiness := .Values.readinessProbe | default dict }}
 {{- if not (pick $customReadiness "exec" "grpc" "tcpSocket") }}
-{{- $_ := set $readiness "httpGet" (dict "path" "/readyz?exclude=full" "port" "metrics" "scheme" $scheme) }}
+{{- $_ := set $readiness "httpGet" (dict "path" "/readyz?exclude=full&exclude=counter" "port" "metrics" "scheme" $scheme) }}
 {{- end }}
 apiVersion: apps/v1
 kind: Deployment

@@ -12,15 +12,15 @@ use tonic_reflection::pb::{v1, v1alpha};
 
 use crate::support::*;
 
-const LOCK_SERVICE: &str = "redlock.v1.LockService";
+pub(super) const LOCK_SERVICE: &str = "redlock.v1.LockService";
 const OPERATOR_SERVICE: &str = "redlock.v1.OperatorService";
 
-async fn health(proxy: &Proxy, service: &str) -> ServingStatus {
+pub(super) async fn health(proxy: &Proxy, service: &str) -> ServingStatus {
     let request = HealthCheckRequest { service: service.to_owned() };
     HealthClient::new(proxy.channel().await).check(request).await.unwrap().into_inner().status()
 }
 
-async fn wait_for_lock_service(proxy: &Proxy, status: ServingStatus) {
+pub(super) async fn wait_for_lock_service(proxy: &Proxy, status: ServingStatus) {
     let what = format!("the lock service to be {status:?}");
     until(&what, || async { (health(proxy, LOCK_SERVICE).await == status).then_some(()) }).await;
 }

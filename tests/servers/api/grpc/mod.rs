@@ -13,6 +13,7 @@ mod nodes;
 #[cfg(target_os = "linux")]
 mod noisy_neighbour;
 mod proxies;
+mod readiness;
 mod renew_batch;
 mod requests;
 pub mod resource_limits;

@@ -83,8 +83,8 @@ async fn wait_for_probe(proxy: &Proxy, path: &str, expected: u16) {
 }
 
 #[tokio::test]
-async fn the_shipped_probe_excuses_only_a_full_server_that_has_its_vote() {
-    const SHIPPED: &str = "/readyz?exclude=full";
+async fn exclude_full_excuses_only_a_full_server_that_has_its_vote() {
+    const EXCLUDE_FULL: &str = "/readyz?exclude=full";
 
     let Deployment { cluster, proxy } =
         Deployment::nodes(1).counter_server().patient().start().await;
@@ -93,7 +93,7 @@ async fn the_shipped_probe_excuses_only_a_full_server_that_has_its_vote() {
     for server in [cluster.counter(), node] {
         server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
         wait_for_probe(&proxy, "/readyz", 503).await;
-        wait_for_probe(&proxy, SHIPPED, 200).await;
+        wait_for_probe(&proxy, EXCLUDE_FULL, 200).await;
         assert_contains(&proxy.http_get("/readyz?verbose&exclude=full").await.1, &["OOM"]);
         proxy.wait_for_log("server rejects writes").await;
 
@@ -104,10 +104,10 @@ async fn the_shipped_probe_excuses_only_a_full_server_that_has_its_vote() {
 
     node.cli(&["CONFIG", "SET", "maxmemory", "1"]);
     node.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    wait_for_probe(&proxy, SHIPPED, 503).await;
+    wait_for_probe(&proxy, EXCLUDE_FULL, 503).await;
     node.cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
-    wait_for_probe(&proxy, SHIPPED, 200).await;
+    wait_for_probe(&proxy, EXCLUDE_FULL, 200).await;
 
     node.cli(&["FLUSHALL"]);
-    wait_for_probe(&proxy, SHIPPED, 503).await;
+    wait_for_probe(&proxy, EXCLUDE_FULL, 503).await;
 }

@@ -443,6 +443,11 @@ impl NodeLink {
         self.is_up() && self.writes.is_full() && self.has_vote()
     }
 
+    /// Returns whether the server has ever accepted a test write from this link.
+    pub(crate) fn has_accepted_writes(&self) -> bool {
+        self.writes.has_succeeded()
+    }
+
     fn has_vote(&self) -> bool {
         self.membership.as_ref().is_none_or(MembershipHandle::may_vote)
     }

@@ -33,6 +33,8 @@ struct WriteProbeState {
     /// tested.
     acquire_test: Option<Operation>,
     refused: Option<Arc<str>>,
+    /// Whether any test write has succeeded.
+    has_succeeded: bool,
     /// Whether the server refused writes at the last call of [`WriteProbe::take_change`].
     was_refusing: bool,
     suspected: bool,
@@ -58,6 +60,11 @@ impl WriteProbe {
     /// Returns the server's error if it rejected the last test write.
     pub fn refused(&self) -> Option<Arc<str>> {
         self.state().refused.clone()
+    }
+
+    /// Returns whether any test write has succeeded.
+    pub(super) fn has_succeeded(&self) -> bool {
+        self.state().has_succeeded
     }
 
     /// Returns whether the server rejected the last test write because it is out of memory.
@@ -115,7 +122,11 @@ impl WriteProbe {
 impl ReplyHandler for WriteProbe {
     fn on_reply(&self, _: NodeIndex, reply: Reply, _: Option<ReplyMetadata>) {
         match reply {
-            Reply::Yes | Reply::Absent => self.state().refused = None,
+            Reply::Yes | Reply::Absent => {
+                let mut state = self.state();
+                state.refused = None;
+                state.has_succeeded = true;
+            }
             Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(why), .. }) => {
                 self.state().refused = Some(why)
             }
