@@ -108,10 +108,13 @@ impl Api {
                 shared_holders,
                 position,
                 name,
+                by_copy,
                 ..
             }) => {
                 let mut contended =
                     convert::contended(owner, retry_after, shared_holders, position, name.as_ref());
+                contended.held_by_same_request = by_copy;
+
                 // The blocking name can be an ancestor that the caller may not see.
                 if !options.abandon
                     && let Some(blocking) = name.or(requested)

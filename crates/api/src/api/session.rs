@@ -31,9 +31,9 @@ use crate::proto::session_request::Message as ClientMessage;
 use crate::proto::session_response::Message as ProxyMessage;
 use crate::proto::{self, proto_duration};
 use crate::session::{
-    InvalidField, MAX_LEASES, MAX_PENDING_REQUESTS, MAX_REATTACH, RequestError as SessionFailure,
-    Response, SessionCommand, SessionEndReason, SessionEvent, SessionInput, SessionLeaseInfo,
-    SessionMessage, SessionOptions, SessionOutbox,
+    DetailedResponse, InvalidField, MAX_LEASES, MAX_PENDING_REQUESTS, MAX_REATTACH,
+    RequestError as SessionFailure, Response, SessionCommand, SessionEndReason, SessionEvent,
+    SessionInput, SessionLeaseInfo, SessionMessage, SessionOptions, SessionOutbox,
 };
 use crate::telemetry::otlp::Tracer;
 
@@ -300,7 +300,7 @@ impl Stream for ResponseStream {
             return self.end(Some(ApiError::deadline_exceeded()));
         }
 
-        match self.outbox.poll_next(context) {
+        match self.outbox.poll_detailed(context) {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Some(Ok(response))) => Poll::Ready(Some(Ok(encode_response(response)))),
             Poll::Ready(Some(Err(end))) => self.end(Some(end_error(end))),
@@ -317,7 +317,8 @@ fn validity(validity: Option<Validity>) -> Option<prost_types::Duration> {
     Some(proto_duration(validity.map(Validity::as_duration).unwrap_or_default()))
 }
 
-fn encode_response(Response { acked, since, what: event }: Response) -> proto::SessionResponse {
+fn encode_response(detailed: DetailedResponse) -> proto::SessionResponse {
+    let Response { acked, since, what: event } = detailed.response;
     let message = match event {
         SessionEvent::Opened { session_id, resumed, leases, more } => {
             ProxyMessage::Opened(proto::SessionOpened {
@@ -330,7 +331,9 @@ fn encode_response(Response { acked, since, what: event }: Response) -> proto::S
         }
         SessionEvent::Granted(lease) => ProxyMessage::Granted(granted(lease)),
         SessionEvent::Contended { acquire, owner, retry_after, sharers, line, name } => {
-            let contended = convert::contended(owner, retry_after, sharers, line, name.as_ref());
+            let mut contended =
+                convert::contended(owner, retry_after, sharers, line, name.as_ref());
+            contended.held_by_same_request = detailed.is_by_copy;
             ProxyMessage::Contended(proto::SessionContended { acquire, contended: Some(contended) })
         }
         SessionEvent::Renewed(lease, left) => {

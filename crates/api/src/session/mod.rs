@@ -48,6 +48,7 @@ use at_risk_leases::AtRiskLeaseTracker;
 pub(crate) use input::{SessionCommand, SessionInput, SessionMessage};
 pub use revoke::Revocation;
 pub(crate) use revoke::RevokeError;
+pub(crate) use state::DetailedResponse;
 pub use state::{
     LeaseAtRisk, Response, SessionEndReason, SessionEvent, SessionLeaseInfo, SessionOutbox,
 };

@@ -11,10 +11,10 @@ use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::renewal_schedule::RenewalBlocker;
 use redlockd_engine::mutant;
 
-use super::state::SessionLease;
+use super::state::{PendingEvent, SessionLease};
 use super::{
     CompletedOperation, LeaseNumber, PendingAdoption, PendingRenewal, PendingRequest, RequestError,
-    Session, SessionEvent, SessionPhase,
+    Seq, Session, SessionEvent, SessionPhase,
 };
 use crate::admission::RequestGuard;
 
@@ -173,7 +173,7 @@ impl Session {
             }
             Some(Ok(Err(failure))) => {
                 let outcome = outcome_of(&failure);
-                self.send_event(SessionEvent::not_granted(seq, failure));
+                self.refuse(seq, failure);
                 outcome
             }
             Some(Err(_)) => {
@@ -246,6 +246,16 @@ impl Session {
         };
 
         self.finish_request(pending, outcome);
+    }
+
+    /// Sends the response to the failed acquire `seq`.
+    fn refuse(&self, seq: Seq, failure: AcquireError) {
+        let is_by_copy = failure.is_by_copy();
+        let event = SessionEvent::not_granted(seq, failure);
+        match is_by_copy {
+            true => self.shared.push_event(PendingEvent::RefusedByCopy(event)),
+            false => self.send_event(event),
+        }
     }
 }
 

@@ -182,7 +182,16 @@ pub(super) enum PendingEvent {
         reason: RenewalBlocker,
         detail: String,
     },
+    /// The refusal of an acquire whose lock is held by a resent copy of the request.
+    RefusedByCopy(SessionEvent),
     Other(SessionEvent),
+}
+
+/// A response with the details that the released types cannot carry.
+pub(crate) struct DetailedResponse {
+    pub response: Response,
+    /// Whether a resent copy of a refused acquire holds the lock.
+    pub is_by_copy: bool,
 }
 
 /// The leases and unsent events that a session's task shares with its response stream.
@@ -313,7 +322,10 @@ impl SharedSessionState {
         }
     }
 
-    fn poll(&self, context: &Context<'_>) -> Poll<Option<Result<Response, SessionEndReason>>> {
+    fn poll(
+        &self,
+        context: &Context<'_>,
+    ) -> Poll<Option<Result<DetailedResponse, SessionEndReason>>> {
         loop {
             let (event, has_capacity) = {
                 let state = &mut *self.state();
@@ -333,8 +345,9 @@ impl SharedSessionState {
             if has_capacity {
                 self.changed.notify_one();
             }
+            let is_by_copy = matches!(event, PendingEvent::RefusedByCopy(_));
             if let Some(response) = self.render(event) {
-                return Poll::Ready(Some(Ok(response)));
+                return Poll::Ready(Some(Ok(DetailedResponse { response, is_by_copy })));
             }
         }
     }
@@ -346,7 +359,7 @@ impl SharedSessionState {
         let now = self.sessions.coordinator.now();
 
         let ((acked, received), what) = match event {
-            PendingEvent::Other(what) => (newest, what),
+            PendingEvent::Other(what) | PendingEvent::RefusedByCopy(what) => (newest, what),
             PendingEvent::Opened { session_id, resumed, after } => {
                 (newest, self.list_leases(session_id, resumed, after))
             }
@@ -492,6 +505,14 @@ impl SessionOutbox {
         &mut self,
         context: &Context<'_>,
     ) -> Poll<Option<Result<Response, SessionEndReason>>> {
+        self.poll_detailed(context).map_ok(|detailed| detailed.response)
+    }
+
+    /// Polls like [`Self::poll_next`], and keeps the details of the response.
+    pub(crate) fn poll_detailed(
+        &mut self,
+        context: &Context<'_>,
+    ) -> Poll<Option<Result<DetailedResponse, SessionEndReason>>> {
         self.0.poll(context)
     }
 }

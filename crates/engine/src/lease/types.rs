@@ -388,6 +388,13 @@ impl LockValue {
         self.0.strip_prefix(&format!("{request:032x}")).is_some_and(|rest| rest.starts_with('.'))
     }
 
+    /// Returns whether the value `stored` has the same request and attempt number as this one.
+    pub(crate) fn is_same_attempt(&self, stored: &[u8]) -> bool {
+        let (secret, _) = split_label(&self.0);
+        let Some((attempt_end, _)) = secret.match_indices('.').nth(1) else { return false };
+        stored.starts_with(&secret.as_bytes()[..=attempt_end])
+    }
+
     /// Returns the value that replaces this one when its lease is revoked.
     pub fn revoked(&self, lease: LeaseId) -> Self {
         self.with_reserved_head(lease, REVOKED_MARKER)

@@ -16,5 +16,6 @@ mod proxies;
 mod readiness;
 mod renew_batch;
 mod requests;
+mod resent_requests;
 pub mod resource_limits;
 mod tokens;

@@ -339,6 +339,7 @@ fn failure_from_loss(
                 shared_holders: state.round.sharers(),
                 position: QueuePosition::default(),
                 name: None,
+                by_copy: state.round.is_refused_by_copy(&collector.value),
             }
         }
     }

@@ -177,5 +177,6 @@ fn cached_refusal(coordinator: &Coordinator, spec: &AcquireRequest) -> Option<Ac
         shared_holders: 0,
         position: QueuePosition::default(),
         name: None,
+        by_copy: false,
     })
 }

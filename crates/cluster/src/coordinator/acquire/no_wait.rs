@@ -98,7 +98,14 @@ async fn retry(
             spec.is_semaphore() && !is_full,
         );
         let order = match step {
-            SplitVoteAction::Contended => break,
+            SplitVoteAction::Contended => {
+                // Replies that arrived during the pause can identify the holder.
+                if let AttemptResult::Failed(failure) = &mut result {
+                    failure
+                        .set_by_copy(collector.lock().round.is_refused_by_copy(&collector.value));
+                }
+                break;
+            }
             SplitVoteAction::Unsettled => {
                 let error =
                     coordinator.no_quorum(collector.lock().round.report()).into_split_vote();

@@ -228,6 +228,8 @@ pub enum AcquireError {
         /// The name of the lock that is held by another caller, if the request was for several
         /// locks.
         name: Option<LockName>,
+        /// Whether the holder is a resent copy of this request, with the same attempt number.
+        by_copy: bool,
     },
     /// The lock's wait queue is full.
     QueueFull(QueueFull),
@@ -265,6 +267,19 @@ impl AcquireError {
             shared_holders: 0,
             position: QueuePosition::default(),
             name: None,
+            by_copy: false,
+        }
+    }
+
+    /// Returns whether a resent copy of the request holds the lock.
+    pub fn is_by_copy(&self) -> bool {
+        matches!(self, Self::Contended { by_copy: true, .. })
+    }
+
+    /// Sets whether a resent copy of the request holds the lock. Other failures stay unchanged.
+    pub(super) fn set_by_copy(&mut self, is_by_copy: bool) {
+        if let Self::Contended { by_copy, .. } = self {
+            *by_copy = is_by_copy;
         }
     }
 

@@ -62,6 +62,12 @@ pub(crate) async fn wait(
 
     if matches!(outcome, Some(Err(AcquireError::Contended { .. }))) {
         let position = queue.view();
+        if schedule.has_seen_copy
+            && let Some(Err(failure)) = &mut outcome
+        {
+            // The last attempt may have asked only one node, which cannot show the holder.
+            failure.set_by_copy(true);
+        }
         if schedule.has_attempted && !schedule.has_seen_holder {
             // The wait was too short to settle a split vote.
             drop(queue);
@@ -335,6 +341,8 @@ struct RetrySchedule {
     has_attempted: bool,
     /// Whether a quorum has reported a holder during this wait.
     has_seen_holder: bool,
+    /// Whether the last holder that an attempt identified is a resent copy of this request.
+    has_seen_copy: bool,
     /// Whether the waiter needs a turn request, because the lock is in use at another proxy.
     wants_turn: bool,
     /// The reference that counts this waiter among the pollers, from its first failure on.
@@ -352,6 +360,7 @@ impl RetrySchedule {
             not_before: None,
             has_attempted: false,
             has_seen_holder: false,
+            has_seen_copy: false,
             wants_turn: false,
             poller: None,
         }
@@ -377,6 +386,9 @@ impl RetrySchedule {
 
         self.has_attempted = true;
         self.has_seen_holder |= failure.shows_holder();
+        if failure.shows_holder() || failure.is_by_copy() {
+            self.has_seen_copy = failure.is_by_copy();
+        }
 
         // The release of a holder at this proxy reaches the waiter without a request.
         self.wants_turn =
@@ -640,6 +652,7 @@ mod tests {
             shared_holders: 0,
             position: QueuePosition::default(),
             name: None,
+            by_copy: false,
         }
     }
 

@@ -423,6 +423,7 @@ impl GrantedLocks for VoteCollector {
             shared_holders: 0,
             position: QueuePosition::default(),
             name: None,
+            by_copy: false,
         }
     }
 

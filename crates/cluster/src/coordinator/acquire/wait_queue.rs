@@ -459,8 +459,10 @@ impl WaitQueueGuard {
         let AcquireRequest { slots, mode, .. } = self.waiter.spec;
         let refusal = match failure {
             AcquireError::Contended { .. } | AcquireError::NoQuorum(_) => {
-                let at = self.coordinator.now();
-                Some(LastAcquireError { failure: failure.clone(), slots, mode, at })
+                // For the other waiters, a copy of this request is an ordinary holder.
+                let mut failure = failure.clone();
+                failure.set_by_copy(false);
+                Some(LastAcquireError { failure, slots, mode, at: self.coordinator.now() })
             }
             _ => None,
         };

@@ -16,7 +16,7 @@ use redlock_types::text::format_duration;
 
 use super::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
 use crate::lease::validity::vote_timeout;
-use crate::lease::{OwnerLabel, Ttl};
+use crate::lease::{LockValue, OwnerLabel, Ttl};
 use crate::quorum::node_incarnation::NodeSet;
 use crate::quorum::vote_tally::{MembershipProof, VoteTally, VoterEligibility};
 use crate::quorum::{NodeIndex, Quorum};
@@ -487,6 +487,18 @@ impl AcquireRound {
     pub fn is_refused_for(&self, value: &[u8]) -> bool {
         let refusals = self.refusals().filter(|stored| stored.value.as_deref() == Some(value));
         self.quorum.reached(refusals.count())
+    }
+
+    /// Returns whether a resent copy of this request holds the lock. `own` is this attempt's value.
+    ///
+    /// A higher attempt number would then win the copy's nodes and the free ones, which together
+    /// are a quorum.
+    #[doc(hidden)]
+    pub fn is_refused_by_copy(&self, own: &LockValue) -> bool {
+        let exclusive = self.refusals().filter(|stored| stored.sharers == 0);
+        let values = exclusive.filter_map(|stored| stored.value.as_deref());
+        let copies = values.filter(|value| own.is_same_attempt(value)).count();
+        copies > 0 && self.quorum.reached(copies + self.granted_by().count())
     }
 
     /// Returns whether any node refused because the lock's minimum hold time has not passed.

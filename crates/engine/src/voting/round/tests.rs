@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
+use crate::lease::AcquireAttemptId;
 use crate::quorum::node_incarnation::KnownIncarnations;
 
 fn quorum(nodes: usize) -> Quorum {
@@ -539,4 +540,42 @@ fn a_split_vote_waits_only_a_tenth_of_the_ttl_for_the_last_node() {
 
     assert_eq!(round.record(1, Reply::Other(StoredLock::default()), proof), AcquireStep::Wait);
     assert_eq!(round.timeout(ttl), Duration::from_millis(100));
+}
+
+#[test]
+fn a_copy_of_the_request_is_the_holder_only_if_a_higher_attempt_would_win() {
+    let value = |request, attempt, try_number| {
+        let id = AcquireAttemptId { request, attempt, try_number };
+        LockValue::new(try_number.into(), Some(id), None)
+    };
+    let refused_by = |value: LockValue| Reply::Other(stored(value.as_str(), 500));
+    let (request, other_request) = (7, 8);
+    let own = value(request, 2, 100);
+
+    let copy = refused_by(value(request, 2, 99));
+    let lower_attempt = refused_by(value(request, 1, 99));
+    let higher_attempt = refused_by(value(request, 21, 99));
+    let rival = refused_by(value(other_request, 2, 99));
+    let (free, down) = (Reply::Yes, unknown(true));
+
+    let cases: [(&[&Reply], bool); 11] = [
+        (&[&copy], true),
+        (&[&copy, &copy, &rival], true),
+        (&[&copy, &free, &down], true),
+        (&[&copy, &copy, &free, &down, &down], true),
+        (&[&rival], false),
+        (&[&lower_attempt], false),
+        (&[&higher_attempt], false),
+        (&[&copy, &rival, &rival], false),
+        (&[&copy, &rival, &down], false),
+        (&[&copy, &free, &rival, &rival, &down], false),
+        (&[&free, &free, &rival], false),
+    ];
+    for (replies, expected) in cases {
+        let mut round = sent(replies.len());
+        for (node, reply) in replies.iter().enumerate() {
+            round.replied(node, (*reply).clone());
+        }
+        assert_eq!(round.is_refused_by_copy(&own), expected, "{replies:?}");
+    }
 }
