@@ -128,7 +128,7 @@ fn a_cluster_with_tls_and_a_password_is_loaded_through_a_failover() {
 
     Load::start(&format!("--cluster {url}")).expect_failure("--nodes-tls-ca-file");
     let wrong = url.replace("://", "://proxy:mistyped@");
-    let text = Load::start(&format!("--cluster {wrong} -- {tls}")).expect_failure("authentication");
+    let text = Load::start(&format!("--cluster {wrong} -- {tls}")).expect_failure("WRONGPASS");
     assert!(!text.contains("mistyped"), "{text}");
 
     let results = Load::start(&format!("--cluster {url} {SHORT} -- {login}")).expect_success();
