@@ -9,6 +9,7 @@
 //! - [`targets`] implements a lock client for each target.
 //! - [`servers`] manages the servers under test and injects faults into them.
 //! - [`rpc_client`] makes unary calls to redlockd and etcd.
+//! - [`resend`] decides which failed requests are sent again.
 //! - [`transport`] opens connections.
 //! - [`stats`] calculates statistics.
 //! - [`results`] defines the schema of `results.json`.
@@ -27,6 +28,7 @@ mod commands;
 mod driver;
 mod output;
 mod report;
+mod resend;
 mod results;
 mod rpc_client;
 mod servers;
@@ -117,10 +119,10 @@ fn main() -> ExitCode {
 
 fn run_command(command: Command) -> ExitCode {
     match command {
-        Command::Load(args) => measure(
+        Command::Load(mut args) => measure(
             args.threads,
-            || args.start(),
-            async |servers, signals| load::run(&args, servers, signals).await,
+            || args.start().map(|servers| (args, servers)),
+            async |(args, servers), signals| load::run(args, servers, signals).await,
         ),
         // The suite starts its own servers, because its benchmarks need different setups.
         Command::Suite(args) => measure(

@@ -551,9 +551,9 @@ pub struct SafetyChecks {
     /// The number of invalid responses, such as a grant with no validity or with a validity above
     /// the TTL.
     pub senseless_answers: u64,
-    /// The number of scans for leftover keys after all locks were released.
+    /// The number of checks for leftover keys after all locks were released.
     pub sweeps: u64,
-    /// The number of nodes scanned for leftover keys, summed over all scans.
+    /// The number of nodes checked for leftover keys, summed over all checks.
     pub servers_swept: u64,
     pub keys_left: u64,
     /// Human-readable descriptions of some of the violations.

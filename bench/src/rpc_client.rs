@@ -10,10 +10,10 @@ use std::task::Poll;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::FutureExt;
-use h2::Reason;
 use h2::client::{Connection, SendRequest};
+use h2::{Reason, RecvStream};
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header, response};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header, response};
 use prost::Message;
 use redlockd::client::address::{Calls, reason};
 use redlockd::server::grpc::json;
@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
 use crate::Error;
+use crate::resend::Resends;
 use crate::transport::{ByteStream, CONNECT_TIMEOUT, ServerAddress};
 
 /// The length of a gRPC frame header: a 1-byte compression flag and a 4-byte message length.
@@ -33,14 +34,15 @@ pub trait RpcClient: Clone + Send + Sync + 'static {
     /// Connects to the server at `address`.
     fn connect(address: &ServerAddress) -> impl Future<Output = Result<Self, Error>> + Send;
 
-    /// Calls `method`, given as `/package.Service/Method`, and returns the response.
+    /// Calls `method`, given as `/package.Service/Method`, and returns the response. Resends a
+    /// request that the server has not processed.
     fn call<Q, A>(
         &mut self,
         method: &'static str,
         message: Q,
     ) -> impl Future<Output = Result<A, Status>> + Send
     where
-        Q: Message + 'static,
+        Q: Message + Clone + 'static,
         A: Message + Default + 'static;
 }
 
@@ -54,15 +56,26 @@ impl RpcClient for TonicClient {
 
     async fn call<Q, A>(&mut self, method: &'static str, message: Q) -> Result<A, Status>
     where
-        Q: Message + 'static,
+        Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
-        self.ready().await.map_err(|error| Status::unavailable(reason(&error)))?;
-        let codec = ProstCodec::<Q, A>::default();
-        Ok(self
-            .unary(tonic::Request::new(message), PathAndQuery::from_static(method), codec)
-            .await?
-            .into_inner())
+        let mut resends = Resends::default();
+        let mut responses = loop {
+            self.ready().await.map_err(|error| Status::unavailable(reason(&error)))?;
+            let request = tonic::Request::new(message.clone());
+            let path = PathAndQuery::from_static(method);
+
+            // Unlike `unary`, this returns at the response headers, which rule out a resend.
+            match self.server_streaming(request, path, ProstCodec::<Q, A>::default()).await {
+                Ok(response) => break response.into_inner(),
+                Err(status) if resends.allow(&status).await => {}
+                Err(status) => return Err(status),
+            }
+        };
+
+        let response = responses.message().await?;
+        responses.trailers().await?;
+        response.ok_or_else(|| Status::internal("the response has no message"))
     }
 }
 
@@ -93,7 +106,7 @@ impl RpcClient for H2Client {
 
     async fn call<Q, A>(&mut self, method: &'static str, message: Q) -> Result<A, Status>
     where
-        Q: Message + 'static,
+        Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
         let (head, data, trailers) =
@@ -117,7 +130,7 @@ impl RpcClient for JsonClient {
 
     async fn call<Q, A>(&mut self, method: &'static str, message: Q) -> Result<A, Status>
     where
-        Q: Message + 'static,
+        Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
         let form = json::method(method).ok_or_else(|| Status::unimplemented(method))?;
@@ -146,13 +159,17 @@ impl H2Client {
         kind: &'static str,
         message: Bytes,
     ) -> Result<(response::Parts, BytesMut, Option<HeaderMap>), Status> {
-        self.ready().await?;
-        let lost = |error| self.server.status_from_h2_error(&error);
-        let (response, mut body) =
-            self.requests.send_request(self.server.request(method, kind), false).map_err(lost)?;
-        body.send_data(message, true).map_err(lost)?;
+        let mut resends = Resends::default();
+        let response = loop {
+            self.reconnect_if_needed().await?;
+            match self.send(method, kind, message.clone()).await {
+                Err(error) if resends.allow(&error).await => {}
+                outcome => break outcome,
+            }
+        };
 
-        let (head, mut body) = response.await.map_err(lost)?.into_parts();
+        let lost = |error| self.server.status_from_h2_error(&error);
+        let (head, mut body) = response.map_err(lost)?.into_parts();
         let mut data = BytesMut::new();
         while let Some(chunk) = body.data().await {
             let chunk = chunk.map_err(lost)?;
@@ -163,8 +180,22 @@ impl H2Client {
         Ok((head, data, trailers))
     }
 
-    /// Waits until the connection can accept another request, reconnecting if it has closed.
-    async fn ready(&mut self) -> Result<(), Status> {
+    /// Sends a request once, and waits for the response headers.
+    async fn send(
+        &mut self,
+        method: &'static str,
+        kind: &'static str,
+        message: Bytes,
+    ) -> Result<Response<RecvStream>, h2::Error> {
+        let request = self.server.request(method, kind);
+        let (response, mut body) = self.requests.send_request(request, false)?;
+        // This fails only if the stream has ended, and the response then has the cause.
+        drop(body.send_data(message, true));
+        response.await
+    }
+
+    /// Waits until the connection can accept another request, or replaces it if it has closed.
+    async fn reconnect_if_needed(&mut self) -> Result<(), Status> {
         if is_ready(&mut self.requests).await.is_ok() {
             return Ok(());
         }
@@ -177,9 +208,7 @@ impl H2Client {
                 .map_err(|error| Status::unavailable(error.to_string()))?;
         }
         self.requests = newest.clone();
-        drop(newest);
-
-        is_ready(&mut self.requests).await.map_err(|error| self.server.status_from_h2_error(&error))
+        Ok(())
     }
 }
 

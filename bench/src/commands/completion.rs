@@ -6,6 +6,9 @@ use std::fs::OpenOptions;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::future::select_all;
+use nix::sys::signal::Signal::SIGHUP;
+use redlockd_cli::platform::is_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::verdict::Requirements;
@@ -18,7 +21,7 @@ use crate::{Error, output};
 /// The reason why a benchmark run ended before all measurements were complete.
 #[derive(Debug)]
 pub enum EarlyExit {
-    /// The process received SIGINT or SIGTERM.
+    /// The process received SIGINT, SIGTERM or SIGHUP.
     Interrupted,
     /// The run exceeded the given time limit.
     TimedOut(Duration),
@@ -45,19 +48,23 @@ impl From<Error> for EarlyExit {
     }
 }
 
-/// The handlers for SIGINT and SIGTERM. They keep a signal that arrives before the measurement.
-pub struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
+/// The handlers for SIGINT, SIGTERM and SIGHUP. They keep a signal that arrives before the
+/// measurement.
+pub struct Signals(Vec<Signal>);
 
 impl Signals {
     /// Installs the handlers. Must be called inside a runtime.
     pub fn install() -> std::io::Result<Self> {
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-        })
+        let mut kinds = vec![SignalKind::interrupt(), SignalKind::terminate()];
+        // A run under `nohup` must outlast its terminal.
+        if !is_ignored(SIGHUP) {
+            kinds.push(SignalKind::hangup());
+        }
+        kinds.into_iter().map(signal).collect::<Result<_, _>>().map(Self)
+    }
+
+    async fn receive(&mut self) {
+        select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     }
 }
 
@@ -73,8 +80,7 @@ pub async fn run_until_stopped<T>(
     let limit = at_most.unwrap_or_default();
     let reason = tokio::select! {
         result = &mut measurement => return Ok(result?),
-        _ = signals.interrupt.recv() => EarlyExit::Interrupted,
-        _ = signals.terminate.recv() => EarlyExit::Interrupted,
+        () = signals.receive() => EarlyExit::Interrupted,
         () = tokio::time::sleep(limit), if at_most.is_some() => EarlyExit::TimedOut(limit),
     };
 
@@ -102,7 +108,10 @@ pub fn finish(
         if let Some(file) = json {
             write(&results, file)?;
         }
-        printed?;
+        // After a hangup, the terminal is gone. The exit code must still show the signal.
+        if !matches!(ended, Err(EarlyExit::Interrupted)) {
+            printed?;
+        }
     }
     ended.map(|()| requirements.problems(&results))
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use redlockd_engine::lease::identity::lease_id;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Code;
@@ -22,6 +23,7 @@ use crate::driver::lock_names::{NameDistribution, NameSampler, new_name};
 use crate::driver::recorder::ShardedRecorder;
 use crate::driver::stop::StopSwitch;
 use crate::results::SafetyChecks;
+use crate::servers::lock_log::LockLog;
 use crate::targets::client::{ErrorClass, LockClient, ObservedLease, OperationError};
 
 /// The pause after a failed or contended closed-loop cycle, which prevents a busy loop.
@@ -32,6 +34,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The minimum interval between checks for the renewal of a held lease.
 const MIN_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The age from which a lease is logged. A proxy writes a lease's metadata after one second, which
+/// can pass while the release is on its way.
+const MIN_LOGGED_LEASE_AGE: Duration = Duration::from_millis(500);
 
 /// The maximum number of safety violation messages to keep.
 const MAX_VIOLATION_EXAMPLES: usize = 10;
@@ -44,6 +50,8 @@ pub struct ClientWorkload {
     pub prefix: String,
     /// The time between a grant and its release.
     pub hold: Duration,
+    /// The log of the locks in use, or `None` if the servers need none.
+    pub log: Option<Arc<LockLog>>,
 }
 
 /// The load mode and timing of the workers in one measurement window.
@@ -109,6 +117,7 @@ struct PoolState {
     /// Whether each cycle locks a new name below its entry in `names`.
     uses_new_names: bool,
     hold: Duration,
+    log: Option<Arc<LockLog>>,
     recorder: ShardedRecorder,
     monitor: SafetyMonitor,
 }
@@ -123,6 +132,7 @@ impl<C: LockClient> WorkerPool<C> {
             shares_locks: workload.names.is_contended(),
             uses_new_names: workload.names == NameDistribution::New,
             hold: workload.hold,
+            log: workload.log.clone(),
             recorder: ShardedRecorder::default(),
             monitor: SafetyMonitor::new(count),
         };
@@ -237,7 +247,12 @@ impl<C: LockClient> Worker<C> {
     ) -> Result<(), OperationError> {
         let name = shared.chooser.choose(self.number, &mut self.random);
         let unused_name = shared.uses_new_names.then(|| new_name(&shared.names[name]));
-        let acquire = self.client.acquire(unused_name.as_ref().unwrap_or(&shared.names[name]));
+        let requested_name = unused_name.as_ref().unwrap_or(&shared.names[name]);
+        if let Some(log) = &shared.log {
+            log.add_name(requested_name);
+        }
+
+        let acquire = self.client.acquire(requested_name);
         let (held, lease) =
             with_timeout("acquire", schedule.wait + REQUEST_TIMEOUT, acquire).await?;
 
@@ -258,7 +273,18 @@ impl<C: LockClient> Worker<C> {
         }
 
         shared.monitor.record_release(self.number, name);
-        with_timeout("release", REQUEST_TIMEOUT, self.client.release(held)).await
+        if let Some(log) = &shared.log
+            && due.elapsed() >= MIN_LOGGED_LEASE_AGE
+            && let Some(id) = self.client.lock_id(&held)
+        {
+            log.add_lease(lease_id(id.value.as_str().as_bytes()));
+        }
+
+        with_timeout("release", REQUEST_TIMEOUT, self.client.release(held)).await?;
+        if let (Some(log), Some(name)) = (&shared.log, unused_name) {
+            log.finish_name(name);
+        }
+        Ok(())
     }
 
     /// Holds the lock for the configured time. Polls for renewals often enough to update the safety
@@ -424,7 +450,10 @@ mod tests {
                 slow: Arc::clone(&slow),
             })
             .collect();
-        WorkerPool::new(clients, &ClientWorkload { names, prefix: "test".to_owned(), hold })
+        WorkerPool::new(
+            clients,
+            &ClientWorkload { names, prefix: "test".to_owned(), hold, log: None },
+        )
     }
 
     async fn work(pool: &mut impl LoadDriver, mode: LoadMode, time: Duration) -> CycleStats {
@@ -509,8 +538,12 @@ mod tests {
             }
         }
 
-        let workload =
-            ClientWorkload { names: NameDistribution::One, prefix: String::new(), hold: SECOND };
+        let workload = ClientWorkload {
+            names: NameDistribution::One,
+            prefix: String::new(),
+            hold: SECOND,
+            log: None,
+        };
         let mut pool = WorkerPool::new(vec![SilentClient], &workload);
         let stats = work(&mut pool, LoadMode::Closed, SECOND).await;
         assert_eq!(stats.errors.by_kind()[0].kind, "acquire: deadline exceeded");
@@ -547,6 +580,7 @@ mod tests {
             names: NameDistribution::One,
             prefix: "test".to_owned(),
             hold: 5 * SECOND,
+            log: None,
         };
         let mut pool = WorkerPool::new(clients, &workload);
         work(&mut pool, LoadMode::Closed, Duration::from_millis(1)).await;

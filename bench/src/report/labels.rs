@@ -1,5 +1,6 @@
 //! Labels for measurements, which the text and HTML reports share.
 
+use super::text::number;
 use crate::results::{
     BenchResults, ClosedLoopResult, ErrorCount, FaultPhaseResult, FaultResult, OpenLoopResult,
     RateStepResult, ServerSetup,
@@ -72,6 +73,26 @@ pub fn row(row: &ClosedLoopResult) -> String {
 /// Returns the label of one rate of an open-loop test.
 pub fn step(open: &OpenLoopResult, step: &RateStepResult) -> String {
     format!("{} at {:.0} cycles/s", open.target, step.offered_per_s)
+}
+
+/// States the achieved rate of a step, and the rate of the acquires that were contended instead.
+pub fn achieved(step: &RateStepResult) -> String {
+    let cycles = format!("achieved {:.0} cycles/s", step.achieved_per_s);
+    if step.contended == 0 {
+        return cycles;
+    }
+
+    let contended_per_s = number(step.contended as f64 / step.window_s);
+    format!("{cycles}, and another {contended_per_s} acquires/s were contended")
+}
+
+/// Returns the reason why a step's rate was not sustained, or else that it was.
+pub fn verdict(step: &RateStepResult) -> &str {
+    match &step.saturated {
+        Some(reason) => reason,
+        None if step.contended > 0 => "sustained, counting contended acquires",
+        None => "sustained",
+    }
 }
 
 /// Returns the label of one of the [`phases`] of a fault test.

@@ -1,6 +1,6 @@
 //! Formats benchmark results as Markdown tables that are also readable in a terminal.
 
-use super::labels::{clients, counted, failures, phases, setup};
+use super::labels::{achieved, clients, counted, failures, phases, setup};
 use super::shards;
 use super::table::{MISSING, markdown};
 use crate::results::{
@@ -260,6 +260,9 @@ fn open_loop(open: &OpenLoopResult) -> String {
                 step.offered_per_s
             );
         }
+        if step.contended > 0 {
+            text += &format!("At {:.0} cycles/s, it {}.\n", step.offered_per_s, achieved(step));
+        }
     }
 
     if let Some(knee) = &open.knee {
@@ -353,7 +356,7 @@ fn double_grants(faults: &[FaultResult]) -> String {
 fn checks(checks: &SafetyChecks) -> String {
     let mut text = format!(
         "Checked: {} grants of {} locks with {} overlaps; {} fencing tokens with {} not \
-         increasing; {} invalid responses; {} key scans ({} nodes in total) with {} leftover \
+         increasing; {} invalid responses; {} key checks ({} nodes in total) with {} leftover \
          keys\n",
         checks.grants,
         checks.names,

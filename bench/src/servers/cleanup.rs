@@ -1,136 +1,177 @@
 //! Removes the redlockd cluster that a load test has created on external Redis servers.
 //!
 //! Its node list, counter and policy would otherwise apply to a later deployment on those servers.
+//! Every key is found by its name, because a scan would take longer the more keys other programs
+//! have.
 
-use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::lease::LockValue;
+use futures::future::try_join_all;
+use redlockd_cluster::node::reserved_keys::RECORD_KEY;
+use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::membership::listed_key_prefixes;
 use tokio::time::Instant;
 
 use super::block_on;
+use super::lock_log::LockLog;
 use super::redis_admin::{RedisAdminClient, mask_passwords};
 use super::survey::NodeLocation;
 use crate::{Error, output};
 
-/// The prefix of all keys that a proxy writes, apart from locks.
-const RESERVED_PREFIX: &str = "redlockd:";
+/// The text that the run appends to the key prefix on servers that it bootstraps.
+///
+/// A node votes only for the key prefixes that its membership record lists. Any other prefix there
+/// therefore reveals another proxy, even one that has stopped and left locks behind.
+pub const KEY_PREFIX_SUFFIX: &str = "bench/";
 
-/// The prefix of the expiring keys that every running proxy refreshes.
-const IN_USE_PREFIX: &[u8] = b"redlockd:in-use:";
+/// The expiring key that every running proxy refreshes, also on its counter server.
+const SERVERS_IN_USE_KEY: &str = "redlockd:in-use:servers";
 
-/// The prefix of the keys of a fencing counter.
-const COUNTER_PREFIX: &[u8] = b"redlockd:fence:";
+/// The key that lists the keys of the wait queue reports.
+const WAIT_REPORTS_KEY: &str = "redlockd:waits";
 
-/// The index of long holds, which a load test never creates.
-const HOLD_INDEX_KEY: &[u8] = b"redlockd:holds";
+/// The keys that show that a server belongs to a deployment.
+const DEPLOYMENT_KEYS: [&str; 9] = [
+    "redlockd:fence:buckets",
+    "redlockd:fence:ceiling",
+    "redlockd:fence:counter",
+    "redlockd:fence:replid",
+    "redlockd:in-use:max-ttl",
+    "redlockd:in-use:nodes",
+    "redlockd:in-use:resume",
+    "redlockd:in-use:wait",
+    SERVERS_IN_USE_KEY,
+];
 
-/// The time after which an in-use key must be another proxy's. Its TTL is 10 seconds.
+/// The other keys with a fixed name that a proxy or the `bare` target writes.
+const OTHER_KEYS: [&str; 11] = [
+    RECORD_KEY,
+    "redlockd:about:probe",
+    "redlockd:bench:tokens",
+    "redlockd:ended",
+    "redlockd:epoch",
+    "redlockd:evictions",
+    "redlockd:evictions:statistics",
+    "redlockd:holds",
+    "redlockd:identity",
+    "redlockd:migration",
+    "redlockd:trial",
+];
+
+/// The start of the key that lists the turn requests for an exclusive lock's key.
+const TURN_INDEX_PREFIX: &str = "redlockd:turn:1:";
+
+/// The time after which an in-use key on the counter server must be another proxy's. Its TTL is
+/// 3 seconds by default.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(11);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The length of a lock value that is only a random number, as other lock libraries write it.
-const PLAIN_VALUE_LEN: usize = 32;
-
-/// A guard that deletes the keys of the run, unless another proxy has started to use them.
+/// A guard that deletes the keys of the run, unless another proxy has used the servers.
 ///
 /// It must be dropped outside a runtime, after the run's own proxy has stopped.
 pub struct Cleanup {
-    /// Each server, with the reserved keys and lock keys that it had before the run.
-    servers: Vec<(NodeLocation, HashSet<Vec<u8>>)>,
+    /// Each server, with the keys of a fixed name that it lacked before the run.
+    servers: Vec<(NodeLocation, Vec<String>)>,
+    counter: Option<NodeLocation>,
     key_prefix: String,
-    /// The prefix of the keys of the run's locks.
-    own_prefix: String,
-}
-
-/// A server with the keys that have appeared on it since the start of the run.
-struct NewKeys {
-    link: RedisAdminClient,
-    keys: Vec<Vec<u8>>,
+    log: Arc<LockLog>,
 }
 
 impl Cleanup {
-    /// Records the keys that exist on `locations`. `run_prefix` starts the run's lock names.
+    /// Records which reserved keys exist. `key_prefix` must end with [`KEY_PREFIX_SUFFIX`].
     ///
     /// Fails if a deployment uses one of the servers, because its keys would look like the run's.
     pub async fn prepare(
-        locations: Vec<NodeLocation>,
-        key_prefix: &str,
-        run_prefix: &str,
+        nodes: Vec<NodeLocation>,
+        counter: Option<NodeLocation>,
+        key_prefix: String,
+        log: Arc<LockLog>,
     ) -> Result<Self, Error> {
-        let mut servers = Vec::new();
-        for location in locations {
-            let keys = list_keys(&mut location.connect().await?, key_prefix).await?;
-            if keys
-                .iter()
-                .any(|key| key.starts_with(IN_USE_PREFIX) || key.starts_with(COUNTER_PREFIX))
-            {
-                let url = mask_passwords(&location.url);
-                return Err(format!(
-                    "{url} has the data of another redlockd cluster; use an unused server, or load \
-                     that cluster's proxies with --server"
-                )
-                .into());
-            }
-            servers.push((location, keys));
-        }
-
-        // Without its separator, the prefix also covers the trial lock.
-        let own_prefix = format!("{key_prefix}{}", run_prefix.trim_end_matches('/'));
-        Ok(Self { servers, key_prefix: key_prefix.to_owned(), own_prefix })
+        let locations = nodes.into_iter().chain(counter.clone());
+        let servers = try_join_all(locations.map(find_unused_keys)).await?;
+        Ok(Self { servers, counter, key_prefix, log })
     }
 
     async fn run(&self) -> Result<(), Error> {
-        if has_running_proxy(self.new_keys().await?).await? {
-            output::note("Another proxy uses the Redis servers, so their redlockd:* keys remain.");
+        if self.is_counter_in_use().await? || self.has_other_key_prefix().await? {
+            output::note(
+                "Another proxy has used the Redis servers, so the redlockd:* keys remain.",
+            );
             return Ok(());
         }
 
-        // List the keys again, because that check can take seconds.
-        let mut servers = self.new_keys().await?;
-        for server in &mut servers {
-            if self.has_foreign_lock(server).await {
-                output::note("Another proxy has granted locks, so the redlockd:* keys remain.");
-                return Ok(());
+        let deletions = self.servers.iter().map(|(server, keys)| self.delete_keys(server, keys));
+        try_join_all(deletions).await.map(drop)
+    }
+
+    /// Returns whether a proxy uses the counter server. If the server has other clients, this waits
+    /// for the in-use key of the run's own proxy to expire.
+    async fn is_counter_in_use(&self) -> Result<bool, Error> {
+        let Some(counter) = &self.counter else { return Ok(false) };
+        let mut link = counter.connect().await?;
+        let deadline = Instant::now() + IN_USE_TIMEOUT;
+
+        loop {
+            let is_final = Instant::now() > deadline;
+            let is_alone = link.info("clients", "connected_clients").await?.as_deref() == Some("1");
+            if is_alone || link.time_left_ms(SERVERS_IN_USE_KEY).await?.is_none() {
+                return Ok(false);
             }
-        }
-
-        for NewKeys { mut link, mut keys } in servers {
-            keys.retain(|key| self.belongs_to_run(key));
-            link.delete(&keys).await?;
-        }
-        Ok(())
-    }
-
-    async fn new_keys(&self) -> Result<Vec<NewKeys>, Error> {
-        let mut servers = Vec::new();
-        for (location, before) in &self.servers {
-            let mut link = location.connect().await?;
-            let now = list_keys(&mut link, &self.key_prefix).await?;
-            servers.push(NewKeys { link, keys: now.difference(before).cloned().collect() });
-        }
-        Ok(servers)
-    }
-
-    fn belongs_to_run(&self, key: &[u8]) -> bool {
-        key.starts_with(RESERVED_PREFIX.as_bytes()) || key.starts_with(self.own_prefix.as_bytes())
-    }
-
-    async fn has_foreign_lock(&self, server: &mut NewKeys) -> bool {
-        if server.keys.iter().any(|key| key == HOLD_INDEX_KEY) {
-            return true;
-        }
-
-        for key in server.keys.iter().filter(|key| !self.belongs_to_run(key)) {
-            // A key that is not a string can be a shared lock.
-            let Ok(value) = server.link.get(key).await else { return true };
-            let value = value.unwrap_or_default();
-            if value.len() > PLAIN_VALUE_LEN && LockValue::parse(&value).is_some() {
-                return true;
+            if is_final {
+                return Ok(true);
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        false
+    }
+
+    async fn has_other_key_prefix(&self) -> Result<bool, Error> {
+        let reads = self
+            .servers
+            .iter()
+            .map(async |(server, _)| server.connect().await?.get(RECORD_KEY.as_bytes()).await);
+        let records = try_join_all(reads).await?;
+
+        let mut prefixes = records.iter().flatten().flat_map(|record| listed_key_prefixes(record));
+        Ok(prefixes.any(|prefix| *prefix != *self.key_prefix))
+    }
+
+    async fn delete_keys(&self, server: &NodeLocation, fixed: &[String]) -> Result<(), Error> {
+        let mut link = server.connect().await?;
+        let mut keys = self.find_locks(&mut link).await?;
+        keys.extend(self.find_notes(&mut link).await?);
+        link.delete(&keys).await?;
+        link.delete(fixed).await
+    }
+
+    /// Returns the keys of the locks that remain, and of the metadata that can remain.
+    async fn find_locks(&self, link: &mut RedisAdminClient) -> Result<Vec<String>, Error> {
+        let mut keys = Vec::new();
+        let mut leases = self.log.leases();
+        for (key, value) in link.get_existing(&self.log.keys(&self.key_prefix, "")).await? {
+            keys.push(key);
+            leases.push(lease_id(value.as_bytes()));
+        }
+
+        for lease in leases {
+            keys.push(format!("redlockd:about:{lease}"));
+            keys.push(format!("redlockd:about:{lease}:renewed"));
+        }
+        Ok(keys)
+    }
+
+    /// Returns the keys of the turn requests and wait queue reports, with those that list them.
+    async fn find_notes(&self, link: &mut RedisAdminClient) -> Result<Vec<String>, Error> {
+        let mut indexes = self.log.keys(&format!("{TURN_INDEX_PREFIX}{}", self.key_prefix), "");
+        indexes.push(WAIT_REPORTS_KEY.to_owned());
+
+        let mut keys = Vec::new();
+        for (index, notes) in link.get_existing(&indexes).await? {
+            keys.push(index);
+            keys.extend(notes.lines().map(str::to_owned));
+        }
+        Ok(keys)
     }
 }
 
@@ -145,54 +186,36 @@ impl Drop for Cleanup {
     }
 }
 
-async fn list_keys(
-    link: &mut RedisAdminClient,
-    key_prefix: &str,
-) -> Result<HashSet<Vec<u8>>, Error> {
-    let mut keys = link.keys(RESERVED_PREFIX).await?;
-    keys.extend(link.keys(key_prefix).await?);
-    Ok(keys)
-}
-
-/// Returns whether a proxy is running. If a server has other clients, this waits for the in-use
-/// keys of the run's own proxy to expire.
-async fn has_running_proxy(servers: Vec<NewKeys>) -> Result<bool, Error> {
-    let deadline = Instant::now() + IN_USE_TIMEOUT;
-    let mut has_announced = false;
-
-    for mut server in servers {
-        loop {
-            let is_final = Instant::now() > deadline;
-            if !server.may_be_in_use().await? {
-                break;
-            }
-            if is_final {
-                return Ok(true);
-            }
-
-            if !has_announced {
-                output::note(
-                    "Checking that no other proxy uses the Redis servers before cleaning up.",
-                );
-                has_announced = true;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+/// Returns `server` with the keys of a fixed name that it lacks. Fails if a deployment uses it.
+async fn find_unused_keys(server: NodeLocation) -> Result<(NodeLocation, Vec<String>), Error> {
+    let keys = [&DEPLOYMENT_KEYS[..], &OTHER_KEYS].concat();
+    let unused = server.connect().await?.missing_keys(&keys).await?;
+    if DEPLOYMENT_KEYS.iter().all(|key| unused.iter().any(|unused| unused == key)) {
+        return Ok((server, unused));
     }
-    Ok(false)
+
+    Err(format!(
+        "{} has the data of another redlockd cluster; use an unused server, or load that \
+         cluster's proxies with --server",
+        mask_passwords(&server.url)
+    )
+    .into())
 }
 
-impl NewKeys {
-    async fn may_be_in_use(&mut self) -> Result<bool, Error> {
-        if self.link.info("clients", "connected_clients").await?.as_deref() == Some("1") {
-            return Ok(false);
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-        for key in self.keys.iter().filter(|key| key.starts_with(IN_USE_PREFIX)) {
-            if self.link.time_left_ms(&String::from_utf8_lossy(key)).await?.is_some() {
-                return Ok(true);
-            }
+    #[test]
+    fn every_documented_key_with_a_fixed_name_is_known() {
+        let page = include_str!("../../../docs/design/protocol/storage-format.md");
+        let cells = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+        let is_fixed = |key: &&str| key.starts_with("redlockd:") && *key == key.to_lowercase();
+        let keys = Vec::from_iter(cells.filter(is_fixed));
+
+        assert!(keys.contains(&SERVERS_IN_USE_KEY), "{keys:?}");
+        for key in keys {
+            assert!(DEPLOYMENT_KEYS.contains(&key) || OTHER_KEYS.contains(&key), "{key}");
         }
-        Ok(false)
     }
 }

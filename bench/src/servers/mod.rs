@@ -8,14 +8,15 @@
 //! - [`fault`] stops, kills or slows Redis nodes.
 //! - [`process_stats`] reads the servers' resource use, and [`machine`] describes the host.
 //! - [`external`] validates external servers that the user specifies. [`survey`] reads their
-//!   state, and [`cleanup`] restores it.
+//!   state, and [`cleanup`] restores it. [`lock_log`] records the locks that a run uses on them.
 //! - `redlockd::dev::process` ties child processes and directories to the lifetime of this process.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use nix::unistd::Pid;
 use redlockd::config::{KEYS, Layers, Origin};
 use redlockd::dev::{self, Cluster, Server};
@@ -29,6 +30,7 @@ pub mod delay_relay;
 pub mod etcd;
 pub mod external;
 pub mod fault;
+pub mod lock_log;
 pub mod machine;
 mod platform;
 mod ports;
@@ -39,9 +41,10 @@ pub mod redis_admin;
 pub mod redis_cluster;
 mod survey;
 
-use cleanup::Cleanup;
+use cleanup::{Cleanup, KEY_PREFIX_SUFFIX};
 use delay_relay::DelayRelay;
 use external::ExternalServerArgs;
+use lock_log::LockLog;
 use process_stats::{ServerKind, ServerProcess};
 use proxy::{ProxyLauncher, ProxyProcess};
 use redis_access::RedisAccess;
@@ -135,7 +138,7 @@ impl Default for ClusterSize {
     }
 }
 
-/// The number of nodes that were scanned for leftover keys, and of the keys found.
+/// The number of nodes that were checked for leftover keys, and of the keys found.
 pub struct KeyScan {
     pub nodes: u64,
     pub keys: u64,
@@ -158,6 +161,8 @@ pub struct BenchServers {
     /// The guard for external nodes that this run bootstraps. Declared after the proxies, which
     /// must stop first.
     cleanup: Option<Cleanup>,
+    /// The locks that the run has used on external nodes.
+    lock_log: Arc<LockLog>,
     node_access: RedisAccess,
     counter_access: RedisAccess,
     launcher: ProxyLauncher,
@@ -174,6 +179,7 @@ impl BenchServers {
             external_proxies: vec![],
             survey: None,
             cleanup: None,
+            lock_log: Arc::default(),
             node_access: RedisAccess::default(),
             counter_access: RedisAccess::default(),
             launcher,
@@ -251,11 +257,7 @@ impl BenchServers {
             nodes: cluster_url.map_or_else(|| external.nodes.clone(), |url| vec![url.to_owned()]),
             bootstraps: false,
             fencing_url: external.fencing_url.clone(),
-            serve: [
-                vec!["--nodes-key-prefix".to_owned(), external.key_prefix.clone()],
-                args.serve.clone(),
-            ]
-            .concat(),
+            serve: args.serve.clone(),
         });
         servers.external_proxies = external.proxies()?;
         servers.key_prefix = external.key_prefix.clone();
@@ -290,8 +292,8 @@ impl BenchServers {
     /// Prepares the external nodes for a coordinator of this run, and starts a temporary proxy if
     /// there is no external one. Must be called from the main thread, outside a runtime.
     ///
-    /// Unused nodes are bootstrapped, and cleaned up on drop. `run_prefix` starts the lock names.
-    pub fn join_nodes(&mut self, args: &ServersArgs, run_prefix: &str) -> Result<(), Error> {
+    /// Unused nodes are bootstrapped, and cleaned up on drop.
+    pub fn join_nodes(&mut self, args: &ServersArgs) -> Result<(), Error> {
         if let Some(survey) = &self.survey
             && !survey.is_unused()
         {
@@ -299,14 +301,16 @@ impl BenchServers {
         } else if self.has_external_proxies() {
             return Err("no proxy uses the servers in --nodes; list the nodes of --server".into());
         } else {
+            self.key_prefix += KEY_PREFIX_SUFFIX;
             self.cleanup = Some(block_on(async {
-                let mut servers = self.lock_nodes().await?;
-                servers.extend(self.counter_server());
-                Cleanup::prepare(servers, &self.key_prefix, run_prefix).await
+                let (nodes, counter) = (self.lock_nodes().await?, self.counter_server());
+                Cleanup::prepare(nodes, counter, self.key_prefix.clone(), self.lock_log.clone())
+                    .await
             })?);
             self.launcher.bootstraps = true;
         }
 
+        self.launcher.serve.extend(["--nodes-key-prefix".to_owned(), self.key_prefix.clone()]);
         if !self.has_external_proxies() {
             self.proxies.push(self.launcher.start()?);
         }
@@ -316,6 +320,12 @@ impl BenchServers {
     /// Returns whether the run uses servers that it has not started.
     pub fn is_external(&self) -> bool {
         self.survey.is_some()
+    }
+
+    /// Returns the log in which the run must record its locks, or `None` unless it has external
+    /// nodes.
+    pub fn lock_log(&self) -> Option<&Arc<LockLog>> {
+        (self.is_external() && self.node_count() > 0).then_some(&self.lock_log)
     }
 
     /// Returns whether the load goes to proxies that the run has not started.
@@ -387,6 +397,18 @@ impl BenchServers {
 
         let alive = self.launcher.nodes.iter().filter(|url| !self.is_dead(url));
         Ok(alive.map(|url| NodeLocation::plain(url, &self.node_access)).collect())
+    }
+
+    /// Returns the primaries of the Redis Cluster, or else the external nodes that responded at the
+    /// start.
+    pub async fn responsive_servers(&self) -> Vec<NodeLocation> {
+        if let Some(cluster) = &self.redis_cluster {
+            let urls = cluster.primary_urls().await.unwrap_or_default();
+            return urls.iter().map(|url| NodeLocation::plain(url, &self.node_access)).collect();
+        }
+
+        let nodes = self.survey.iter().flat_map(|survey| &survey.nodes);
+        nodes.map(|node| node.location.clone()).collect()
     }
 
     fn counter_server(&self) -> Option<NodeLocation> {
@@ -514,17 +536,41 @@ impl BenchServers {
             current.retain(|node| before.has_same_process(node));
             nodes = current.into_iter().map(|node| node.location).collect();
         }
-        let mut links = try_join_all(nodes.iter().map(NodeLocation::connect)).await?;
+
+        let mut scan = KeyScan { nodes: 0, keys: 0 };
+        for count in join_all(nodes.iter().map(|node| self.count_on_node(node, prefix))).await {
+            match count {
+                Ok(keys) => {
+                    scan.nodes += 1;
+                    scan.keys += keys as u64;
+                }
+                // The node can be in a slot migration, or its ACL can deny the lock keys.
+                Err(error) if self.is_external() => {
+                    output::note(&format!("Not checking a node for leftover keys: {error}."));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(scan)
+    }
+
+    async fn count_on_node(&self, node: &NodeLocation, name_prefix: &str) -> Result<usize, Error> {
+        let mut link = node.connect().await?;
+        let key_prefix = format!("{}{}", node.slot_prefix, self.key_prefix);
+        let mut candidates = self.lock_log.keys(&key_prefix, name_prefix);
 
         let started = Instant::now();
         loop {
-            let mut keys = 0;
-            for (node, link) in nodes.iter().zip(&mut links) {
-                let prefix = format!("{}{}{prefix}", node.slot_prefix, self.key_prefix);
-                keys += link.keys(&prefix).await?.len() as u64;
-            }
-            if keys == 0 || started.elapsed() > KEY_CLEANUP_TIMEOUT {
-                return Ok(KeyScan { nodes: nodes.len() as u64, keys });
+            let is_final = started.elapsed() > KEY_CLEANUP_TIMEOUT;
+            let count = if self.is_external() {
+                let existing = link.get_existing(&candidates).await?;
+                candidates = existing.into_iter().map(|(key, _)| key).collect();
+                candidates.len()
+            } else {
+                link.count_keys(&format!("{key_prefix}{name_prefix}")).await?
+            };
+            if count == 0 || is_final {
+                return Ok(count);
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -552,6 +598,6 @@ fn delayed_url(
 }
 
 /// Runs `work` on a runtime of its own, whose connections close on return.
-fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+pub fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
-use redis::{Cmd, FromRedisValue, InfoDict, Value};
+use redis::{Cmd, FromRedisValue, InfoDict, Pipeline, Value};
 
 use super::redis_access::RedisAccess;
 use crate::Error;
@@ -15,8 +15,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a short query to a server that may be down, including the connection.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The `COUNT` for each `SCAN` call. Small enough not to block a server that has other users.
+/// The `COUNT` for each `SCAN` call.
 const SCAN_COUNT: u32 = 1000;
+
+/// The number of keys in one `MGET` or `DEL`. Small enough not to block a server.
+const KEYS_PER_COMMAND: usize = 500;
+
+/// The number of keys in one pipeline of such commands.
+const KEYS_PER_ROUND_TRIP: usize = 20_000;
+
+/// The reply of `PTTL` for a key that does not exist.
+const PTTL_MISSING: i64 = -2;
 
 /// A direct connection to a Redis server for statistics and administrative commands.
 pub struct RedisAdminClient {
@@ -116,6 +125,28 @@ impl RedisAdminClient {
             .map_err(|error| format!("{}: {error}", self.url).into())
     }
 
+    async fn query_all<T: FromRedisValue>(&mut self, commands: &Pipeline) -> Result<Vec<T>, Error> {
+        let replies = commands.query_async(&mut self.connection).await;
+        replies.map_err(|error| format!("{}: {error}", self.url).into())
+    }
+
+    /// Sends the command `name` for all `keys` in parts, and returns the reply to each part.
+    async fn query_in_parts<T: FromRedisValue>(
+        &mut self,
+        name: &str,
+        keys: &[String],
+    ) -> Result<Vec<T>, Error> {
+        let mut replies = Vec::new();
+        for batch in keys.chunks(KEYS_PER_ROUND_TRIP) {
+            let mut commands = redis::pipe();
+            for part in batch.chunks(KEYS_PER_COMMAND) {
+                commands.cmd(name).arg(part);
+            }
+            replies.extend(self.query_all(&commands).await?);
+        }
+        Ok(replies)
+    }
+
     /// Fetches the server's cumulative command and traffic counters.
     pub async fn counters(&mut self) -> Result<RedisCounters, Error> {
         // Redis 6 accepts only one section per `INFO` command.
@@ -144,12 +175,41 @@ impl RedisAdminClient {
         self.query(redis::cmd("GET").arg(key)).await
     }
 
-    /// Deletes `keys` at once.
-    pub async fn delete(&mut self, keys: &[Vec<u8>]) -> Result<(), Error> {
-        if keys.is_empty() {
-            return Ok(());
+    /// Returns those of `keys` that hold a string, each with its value.
+    pub async fn get_existing(&mut self, keys: &[String]) -> Result<Vec<(String, String)>, Error> {
+        let parts: Vec<Vec<Option<String>>> = self.query_in_parts("MGET", keys).await?;
+        let entries = keys.iter().zip(parts.into_iter().flatten());
+        Ok(entries.filter_map(|(key, value)| value.map(|value| (key.clone(), value))).collect())
+    }
+
+    /// Returns those of `keys` that do not exist. The proxy's ACL does not allow `EXISTS`.
+    pub async fn missing_keys(&mut self, keys: &[&str]) -> Result<Vec<String>, Error> {
+        let mut commands = redis::pipe();
+        for key in keys {
+            commands.cmd("PTTL").arg(key);
         }
-        self.query(redis::cmd("DEL").arg(keys)).await
+
+        let entries = keys.iter().zip(self.query_all::<i64>(&commands).await?);
+        let missing = entries.filter(|(_, time_left)| *time_left == PTTL_MISSING);
+        Ok(missing.map(|(key, _)| (*key).to_owned()).collect())
+    }
+
+    /// Deletes `keys`.
+    pub async fn delete(&mut self, keys: &[String]) -> Result<(), Error> {
+        self.query_in_parts::<u64>("DEL", keys).await.map(drop)
+    }
+
+    /// Sends `commands`, and returns the server's URL and reason for the first that its ACL denies.
+    /// Ignores other errors, such as a redirect, which Redis sends only after checking the ACL.
+    pub async fn find_denial(&mut self, commands: &[Cmd]) -> Option<String> {
+        for command in commands {
+            if let Err(error) = command.exec_async(&mut self.connection).await
+                && error.code() == Some("NOPERM")
+            {
+                return Some(format!("{}: {}", self.url, error.detail().unwrap_or("NOPERM")));
+            }
+        }
+        None
     }
 
     /// Returns a field of a section of `INFO`, or `None` if the server omits it.
@@ -175,8 +235,9 @@ impl RedisAdminClient {
         self.query(&redis::cmd("DBSIZE")).await
     }
 
-    /// Returns the keys that start with `prefix`.
-    pub async fn keys(&mut self, prefix: &str) -> Result<HashSet<Vec<u8>>, Error> {
+    /// Counts the keys that start with `prefix`. This visits every key, so it is only for temporary
+    /// servers.
+    pub async fn count_keys(&mut self, prefix: &str) -> Result<usize, Error> {
         let mut pattern: String = prefix.chars().flat_map(|character| ['\\', character]).collect();
         pattern.push('*');
 
@@ -195,7 +256,7 @@ impl RedisAdminClient {
             // `SCAN` can return a key more than once, so collect the keys in a set.
             found.extend(keys);
             if next == 0 {
-                return Ok(found);
+                return Ok(found.len());
             }
             cursor = next;
         }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use redlockd::client::address::reason;
+use redlockd_cluster::coordinator::lock_id::LockId;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -39,6 +40,11 @@ pub trait LockClient: Send + Sync + 'static {
 
     /// Returns the lease's current expiry if it has been renewed since it was acquired.
     fn renewed_expiry(&self, _held: &Self::Held) -> Option<Instant> {
+        None
+    }
+
+    /// Returns the lock ID of the latest grant, `held`, or `None` if no coordinator has issued it.
+    fn lock_id(&self, _held: &Self::Held) -> Option<LockId> {
         None
     }
 

@@ -161,6 +161,10 @@ impl LockClient for DirectClient {
         Ok((id, lease))
     }
 
+    fn lock_id(&self, held: &LockId) -> Option<LockId> {
+        Some(held.clone())
+    }
+
     async fn release(&mut self, id: LockId) -> Result<(), OperationError> {
         match self.embedded.coordinator.release_unless_revoked(&id).await {
             Ok(ReleaseOutcome::Released) => Ok(()),

@@ -1,11 +1,13 @@
 //! The benchmark targets: the lock implementations that can be measured, each with its own client.
 //!
-//! [`client`] defines the interface that those clients implement.
+//! [`client`] defines the interface that those clients implement, and [`permissions`] tests
+//! whether Redis allows their commands.
 
 pub mod bare;
 pub mod client;
 pub mod direct;
 pub mod etcd;
+pub mod permissions;
 pub mod rslock;
 pub mod set_nx;
 pub mod stream;

@@ -43,12 +43,16 @@ pub fn clients(
         .collect())
 }
 
+/// Returns the key of a lock. Its prefix keeps a leftover from being attributed to the proxy.
+pub fn key(name: &str) -> String {
+    format!("rslock:{name}")
+}
+
 impl LockClient for RslockClient {
     type Held = Lock;
 
     async fn acquire(&mut self, name: &str) -> Result<(Lock, ObservedLease), OperationError> {
-        // Use a separate key prefix, so that keys left by rslock are not attributed to the proxy.
-        let key = format!("rslock:{name}");
+        let key = key(name);
         let started = Instant::now();
 
         loop {

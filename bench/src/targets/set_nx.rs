@@ -66,13 +66,16 @@ pub fn node_clients(
     Router::new(url, access, None).into_clients(count, options)
 }
 
+/// Returns the key of a lock. Its prefix keeps a leftover from being attributed to the proxy.
+pub fn key(name: &str) -> String {
+    format!("set-nx:{name}")
+}
+
 impl LockClient for SetNxClient {
     type Held = HeldKey;
 
     async fn acquire(&mut self, name: &str) -> Result<(HeldKey, ObservedLease), OperationError> {
-        // Use a separate key prefix, so that keys left by this target are not attributed to the
-        // proxy.
-        let key = format!("set-nx:{name}");
+        let key = key(name);
         let value = format!("{:032x}", rand::random::<u128>());
         let mut set = redis::cmd("SET");
         set.arg(&key).arg(&value).arg("NX").arg("PX").arg(self.options.ttl.as_millis() as u64);

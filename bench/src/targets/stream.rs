@@ -14,12 +14,14 @@ use redlockd::proto::{
     SessionAcquire, SessionFailed, SessionGranted, SessionKeepAlive, SessionRelease,
     SessionRenewed, SessionRequest, SessionResponse,
 };
+use redlockd_cluster::coordinator::lock_id::LockId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::{Code, Streaming};
 
 use super::unary::{check_released, check_validity, request};
 use crate::Error;
+use crate::resend::Resends;
 use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
 use crate::transport::ServerAddress;
 
@@ -35,6 +37,8 @@ pub struct SessionClient {
     /// The latest session of this client and its clones.
     newest: Arc<tokio::sync::Mutex<Arc<SharedSession>>>,
     options: LockOptions,
+    /// The lock ID of this client's latest grant.
+    lock_id: String,
 }
 
 /// Opens one session per proxy and distributes `count` clients among them.
@@ -55,7 +59,7 @@ impl SessionClient {
     pub async fn open(channel: Calls, options: LockOptions) -> Result<Self, Error> {
         let session = SharedSession::open(channel.clone(), options).await?;
         let newest = Arc::new(tokio::sync::Mutex::new(session.clone()));
-        Ok(Self { channel, session, newest, options })
+        Ok(Self { channel, session, newest, options, lock_id: String::new() })
     }
 
     /// Replaces the session if it accepts no more acquires.
@@ -104,16 +108,17 @@ struct PendingRequest {
 
 impl SharedSession {
     async fn open(channel: Calls, options: LockOptions) -> Result<Arc<Self>, OperationError> {
-        let (requests, messages) = mpsc::unbounded_channel();
-        let messages =
-            futures::stream::unfold(messages, async |mut messages: mpsc::UnboundedReceiver<_>| {
-                Some((messages.recv().await?, messages))
-            });
-        let responses = LockServiceClient::new(channel)
-            .session(messages)
-            .await
-            .map_err(|status| OperationError::from_status("session", &status))?
-            .into_inner();
+        let mut client = LockServiceClient::new(channel);
+        let mut resends = Resends::default();
+        let (requests, responses) = loop {
+            let (requests, mut queue) = mpsc::unbounded_channel();
+            let messages = futures::stream::poll_fn(move |context| queue.poll_recv(context));
+            match client.session(messages).await {
+                Ok(response) => break (requests, response.into_inner()),
+                Err(status) if resends.allow(&status).await => {}
+                Err(status) => return Err(OperationError::from_status("session", &status)),
+            }
+        };
 
         let session = Arc::new(Self(Mutex::new(SessionState::new(requests))));
         tokio::spawn(read_responses(responses, Arc::downgrade(&session)));
@@ -313,6 +318,7 @@ impl LockClient for SessionClient {
         match answer.message {
             Some(ProxyMessage::Granted(granted)) => {
                 let (token, validity) = parse_grant(&granted, self.options)?;
+                self.lock_id = granted.lock_id;
                 Ok((
                     lease,
                     ObservedLease { expires_at: sent + served_for + validity, token: Some(token) },
@@ -324,6 +330,10 @@ impl LockClient for SessionClient {
 
     fn renewed_expiry(&self, lease: &u64) -> Option<Instant> {
         self.session.lock().renewed.get(lease).copied()
+    }
+
+    fn lock_id(&self, _: &u64) -> Option<LockId> {
+        LockId::decode(&self.lock_id).ok()
     }
 
     async fn release(&mut self, lease: u64) -> Result<(), OperationError> {

@@ -8,6 +8,7 @@ use redlockd::proto::{
     AcquireRequest, AcquireResponse, Granted, ReleaseOutcome, ReleaseRequest, ReleaseResponse,
     proto_duration,
 };
+use redlockd_cluster::coordinator::lock_id::LockId;
 use tokio::time::Instant;
 
 use crate::Error;
@@ -19,8 +20,10 @@ use crate::transport::ServerAddress;
 /// would.
 const CLIENTS_PER_CONNECTION: usize = 64;
 
-const ACQUIRE: &str = "/redlock.v1.LockService/Acquire";
-const RELEASE: &str = "/redlock.v1.LockService/Release";
+/// The path of the `Acquire` method.
+pub const ACQUIRE: &str = "/redlock.v1.LockService/Acquire";
+/// The path of the `Release` method.
+pub const RELEASE: &str = "/redlock.v1.LockService/Release";
 
 /// A benchmark client that acquires and releases locks with unary calls over the transport `C`.
 pub struct UnaryClient<C = H2Client> {
@@ -95,6 +98,10 @@ impl<C: RpcClient> LockClient for UnaryClient<C> {
                 token: Some(grant.token),
             },
         ))
+    }
+
+    fn lock_id(&self, held: &String) -> Option<LockId> {
+        LockId::decode(held).ok()
     }
 
     async fn release(&mut self, lock_id: String) -> Result<(), OperationError> {

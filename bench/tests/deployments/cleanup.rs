@@ -1,5 +1,7 @@
 //! Checks what a run with `--nodes` leaves on the Redis servers.
 
+use tokio::signal::unix::{SignalKind, signal};
+
 use super::*;
 
 fn keys(server: &Server, pattern: &str) -> Vec<String> {
@@ -8,10 +10,111 @@ fn keys(server: &Server, pattern: &str) -> Vec<String> {
 
 /// Starts an endless run, and waits until it holds a lock.
 fn start_load(node: &Server) -> Load {
+    start_load_with(Command::new(bench()), node)
+}
+
+fn start_load_with(command: Command, node: &Server) -> Load {
     let flags = format!("--targets unary --clients 1 --hold 1s {ENDLESS}");
-    let load = Load::start(&format!("--nodes {} {flags}", node.url()));
-    wait_until("a lock", || !keys(node, "lock:bench/*/*").is_empty());
+    let load = Load::start_with(command, &format!("--nodes {} {flags}", node.url()));
+    wait_until("a lock", || !keys(node, "lock:bench/*/0/0").is_empty());
     load
+}
+
+#[test]
+fn a_run_removes_its_keys_without_visiting_those_of_other_programs() {
+    let cluster = dev::start(3, true, None).unwrap();
+    let counter = cluster.fence.as_ref().unwrap();
+    let servers = || cluster.nodes.iter().chain([counter]);
+    for server in servers() {
+        query::<()>(server, "MSET app 1 lock:bench/app 1");
+    }
+    let monitors = Vec::from_iter(servers().map(|server| {
+        let mut monitor = TcpStream::connect(server.address()).unwrap();
+        monitor.write_all(b"MONITOR\r\n").unwrap();
+        monitor
+    }));
+
+    // These leases get metadata, and the waiters publish reports.
+    let flags = format!("--nodes {} --fencing-url {}", urls(&cluster.nodes), counter.url());
+    for load in ["unary --names new", "stream --names one --wait 1m", "direct"] {
+        let timing = "--clients 2 --hold 1500ms --ttl 1m --window 200ms --rounds 1 --at-most 5m";
+        let results = Load::start(&format!("{flags} {timing} --targets {load}")).expect_success();
+        assert_eq!(results.checks.servers_swept, 3);
+
+        for server in servers() {
+            let mut remaining = keys(server, "*");
+            remaining.sort();
+            assert_eq!(remaining, ["app", "lock:bench/app"], "{load}");
+        }
+    }
+
+    for mut monitor in monitors {
+        let mut commands = String::new();
+        monitor.write_all(b"QUIT\r\n").unwrap();
+        monitor.read_to_string(&mut commands).unwrap();
+
+        // A starting proxy samples a limited number of keys in a script.
+        let direct = Vec::from_iter(commands.lines().filter(|line| !line.contains(" lua] ")));
+        let was_sent = |command: &str| direct.iter().any(|line| line.contains(command));
+        assert!(was_sent("\"DEL\"") && !was_sent("\"SCAN\""));
+    }
+}
+
+#[test]
+fn a_leftover_key_is_found_by_its_name() {
+    let cluster = start_nodes(2);
+    let [node, checked] = &cluster.nodes[..] else { unreachable!() };
+    let proxy = Proxy::start(&node.url(), "--nodes-on-data-loss resume");
+    let load = Load::start(&format!(
+        "--server {} --nodes {} --targets unary --clients 1 --names new --hold 8s --ttl 1m \
+         --duration 1s",
+        proxy.address,
+        checked.url()
+    ));
+
+    let locks = || keys(node, "lock:bench/*/0/*");
+    wait_until("a lock", || !locks().is_empty());
+    query::<()>(checked, &format!("SET {} leftover", locks()[0]));
+    load.expect_failure("1 lock keys remained");
+}
+
+#[test]
+fn a_hangup_cleans_up_although_nothing_can_be_printed() {
+    // Without a handler here, the run would inherit an ignored SIGHUP from `nohup cargo test`.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let _handler = runtime.block_on(async { signal(SignalKind::hangup()) }).unwrap();
+
+    let cluster = start_nodes(1);
+    let node = &cluster.nodes[0];
+    let output = if cfg!(target_os = "linux") { "/dev/full" } else { "/dev/null" };
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("exec \"$0\" \"$@\" > {output} 2>&1")]).arg(bench());
+
+    let load = start_load_with(shell, node);
+    send_signal(load.process.id(), Signal::SIGHUP);
+    let outcome = load.finish();
+    assert_eq!((outcome.output.status.code(), outcome.results.is_some()), (Some(130), true));
+    assert_eq!(keys(node, "*"), [""; 0]);
+}
+
+#[test]
+fn a_run_under_nohup_outlasts_a_hangup() {
+    let cluster = start_nodes(1);
+    let node = &cluster.nodes[0];
+    let mut nohup = Command::new("nohup");
+    nohup.arg(bench()).stdin(Stdio::null());
+
+    let mut load = start_load_with(nohup, node);
+    send_signal(load.process.id(), Signal::SIGHUP);
+    let mut holders = std::collections::HashSet::new();
+    wait_until("further cycles", || {
+        assert!(!load.process.has_exited());
+        for lock in keys(node, "lock:bench/*/0/0") {
+            holders.extend(query::<Option<String>>(node, &format!("GET {lock}")));
+        }
+        holders.len() > 3
+    });
+    load.interrupt();
 }
 
 #[test]

@@ -126,10 +126,14 @@ struct Load {
 
 impl Load {
     fn start(flags: &str) -> Self {
+        Self::start_with(Command::new(bench()), flags)
+    }
+
+    /// Starts the run with `command`, which must execute the load generator in its own process.
+    fn start_with(mut command: Command, flags: &str) -> Self {
         let (flags, serve_flags) = flags.split_once(" -- ").unwrap_or((flags, ""));
         let folder = tempfile::tempdir().unwrap();
 
-        let mut command = Command::new(bench());
         command.args(["load", "--yes-load", "127.0.0.1,localhost", "--warm-up", "0s"]);
         command.arg("--redlockd").arg(redlockd());
         command.arg("--json").arg(folder.path().join("json"));

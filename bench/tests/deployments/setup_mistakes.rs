@@ -58,3 +58,35 @@ fn a_cluster_member_in_the_node_list_leads_to_the_cluster_flag() {
     let flag = error.split('`').nth(1).unwrap();
     Load::start(&format!("{flag} {SHORT} --targets stream")).expect_success();
 }
+
+#[test]
+fn a_target_that_the_acl_denies_is_skipped_unless_it_was_requested() {
+    let docs = include_str!("../../../docs/operations.md");
+    let rule = |mark| docs.lines().find(|line| line.starts_with("ACL") && line.contains(mark));
+
+    let plain = start_nodes(1);
+    let node_rule = Vec::from_iter(rule("~lock:*").unwrap().split_whitespace()).join(" ");
+    query::<()>(&plain.nodes[0], &node_rule);
+
+    let cluster = RedisCluster::start(None, 3, 0, |_| Vec::new()).unwrap();
+    bootstrap(&cluster.url(), "");
+    let cluster_rule = Vec::from_iter(rule("+cluster|slots").unwrap().split_whitespace());
+    for member in 0..3 {
+        cluster.command(member, &cluster_rule).unwrap();
+    }
+
+    for (flag, url, denied, allowed) in [
+        ("--nodes", plain.nodes[0].url(), "rslock", "unary tonic stream direct"),
+        ("--cluster", cluster.url(), "set-nx", "unary tonic stream"),
+    ] {
+        let flags = format!("{flag} {} {SHORT}", url.replace("://", "://proxy:password@"));
+        let outcome = Load::start(&flags).finish();
+        let text = outcome.combined_output();
+        assert!(text.contains(&format!("Skipping {denied}: the ACL")), "{text}");
+        assert!(!text.contains(":password@"), "{text}");
+
+        let rows = outcome.expect_success().rows;
+        assert_eq!(Vec::from_iter(rows.into_iter().map(|row| row.target)).join(" "), allowed);
+        Load::start(&format!("{flags} --targets {denied}")).expect_failure("no cycle completed");
+    }
+}

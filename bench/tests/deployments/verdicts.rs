@@ -23,13 +23,16 @@ fn a_held_lock_is_no_failure_for_any_target() {
 #[test]
 fn a_held_lock_is_no_saturation() {
     let cluster = start_nodes(1);
-    let results = Load::start(&format!(
+    let outcome = Load::start(&format!(
         "--nodes {} --targets unary --names one --hold 1s --rate 20 --arrivals steady \
          --duration 2s --strict --p99 1m --fail-on-p99",
         urls(&cluster.nodes),
     ))
-    .expect_success();
+    .finish();
+    let text = outcome.combined_output();
+    assert_eq!(text.matches("acquires/s were contended").count(), 2, "log and report: {text}");
 
+    let results = outcome.expect_success();
     let step = &results.open_loop[0].steps[0];
     assert!(step.contended > 0 && step.saturated.is_none(), "{step:?}");
     assert_eq!(step.latency.count + step.contended, 39);

@@ -3,13 +3,13 @@
 
 use super::ContentionRunner;
 use super::report::{GoalMetric, GoalThreshold, ResultTable, number};
-use crate::Error;
 use crate::driver::contenders::{ContentionStats, LOCK_OPTIONS, LockContenders};
 use crate::rpc_client::H2Client;
 use crate::servers::etcd::EtcdServer;
 use crate::stats::{LatencySamples, max_min_ratio, median, min_max, ratio};
 use crate::targets::client::LockClient;
 use crate::targets::{etcd, rslock, unary};
+use crate::{Error, output};
 
 /// The number of competing clients per target.
 const WAITERS: usize = 64;
@@ -57,11 +57,11 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
 
         if round > 0 {
             let rates: Vec<String> = targets.iter().map(TargetWindows::last_rate_label).collect();
-            eprintln!(
+            output::note(&format!(
                 "{WAITERS} waiters, round {round} of {}: grants/s: {}",
                 bench.rounds,
                 rates.join(", ")
-            );
+            ));
         }
     }
     bench.check_no_leftover_keys().await?;

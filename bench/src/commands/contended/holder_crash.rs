@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use super::ContentionRunner;
 use super::report::{GoalMetric, GoalThreshold, ResultTable, number};
-use crate::Error;
 use crate::driver::checker::SafetyChecker;
 use crate::driver::contenders::{LOCK_OPTIONS, WAIT_TIMEOUT};
 use crate::rpc_client::{H2Client, RpcClient};
@@ -14,6 +13,7 @@ use crate::servers::redis_admin::RedisAdminClient;
 use crate::stats::{LatencySamples, micros};
 use crate::targets::client::{LockClient, LockOptions, OperationError};
 use crate::targets::unary::UnaryClient;
+use crate::{Error, output};
 
 /// The TTL of the crashed holder's lease.
 const TTL: Duration = Duration::from_millis(300);
@@ -55,10 +55,10 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     };
 
     let mut timings = WAITER_LOCATIONS.map(|_| TrialTimings::default());
-    eprintln!(
+    output::note(&format!(
         "simulating {trials} holder crashes with a waiter on {}, and {trials} with a waiter on {}",
         WAITER_LOCATIONS[0], WAITER_LOCATIONS[1]
-    );
+    ));
     for _ in 0..trials {
         for (waiter_client, place) in waiter_clients.iter().zip(&mut timings) {
             // The holder gets its own connection, which closes when the holder is dropped.

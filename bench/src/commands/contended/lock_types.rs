@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use super::ContentionRunner;
 use super::report::{ResultTable, number};
-use crate::Error;
 use crate::driver::contenders::LOCK_OPTIONS;
 use crate::servers::process_stats::{CpuTime, ServerKind};
 use crate::stats::{LatencySamples, micros};
+use crate::{Error, output};
 
 /// The number of semaphore slots, and of exclusive locks in the baseline.
 const SLOTS: u32 = 100;
@@ -87,10 +87,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
 async fn measure_waits(bench: &mut ContentionRunner<'_>, client: &LockServiceClient<Calls>) {
     let mut rows = Vec::new();
     for scenario in scenarios() {
-        eprintln!(
-            "{}",
-            scenario.iter().map(|group| group.label).collect::<Vec<_>>().join(", and ")
-        );
+        output::note(&scenario.iter().map(|group| group.label).collect::<Vec<_>>().join(", and "));
         for (group, waits) in scenario.iter().zip(run_groups(bench, client, &scenario).await) {
             let rate = waits.len() as f64 / run_duration(bench).as_secs_f64();
             let waits = LatencySamples::new(waits);
@@ -113,7 +110,7 @@ async fn measure_semaphore_cost(
     let plain: fn(u32) -> AcquireRequest = |number| acquire_request(&format!("plain/{number}"));
     for (what, request) in [("100 exclusive locks", plain), ("one semaphore with 100 slots", slots)]
     {
-        eprintln!("{what}");
+        output::note(what);
         let group = [ClientGroup { label: what, callers: SLOTS, request, hold_time: 20 * MS }];
 
         let processes = bench.servers.processes();

@@ -3,11 +3,11 @@
 
 use super::ContentionRunner;
 use super::report::{GoalMetric, GoalThreshold, ResultTable, number};
-use crate::Error;
 use crate::driver::contenders::{ContentionStats, LOCK_OPTIONS, LockContenders};
 use crate::rpc_client::H2Client;
 use crate::stats::{LatencySamples, max_min_ratio};
 use crate::targets::unary;
+use crate::{Error, output};
 
 const PROXIES: usize = 3;
 
@@ -31,7 +31,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
     }
 
     let time = bench.window * bench.rounds.into();
-    eprintln!("{PROXIES} proxies with {WAITERS} waiters each, for {time:?}");
+    output::note(&format!("{PROXIES} proxies with {WAITERS} waiters each, for {time:?}"));
     let stats =
         bench.run_window(&mut LockContenders::new("contended/proxies", clients), time).await?;
     bench.check_no_leftover_keys().await?;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use super::ContentionRunner;
 use super::report::{GoalMetric, GoalThreshold, ResultTable, number};
-use crate::Error;
 use crate::driver::checker::SafetyChecker;
 use crate::driver::contenders::{LOCK_OPTIONS, LockContenders};
 use crate::rpc_client::H2Client;
 use crate::servers::redis_admin::RedisAdminClient;
 use crate::stats::median;
 use crate::targets::unary;
+use crate::{Error, output};
 
 /// The two wait queue lengths to compare.
 const WAITERS: [usize; 2] = [10, 1000];
@@ -67,11 +67,11 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
                 counts.last().copied().map_or(f64::NAN, CommandCount::commands_per_grant);
             format!("{waiters} waiters: {}", number(commands))
         });
-        eprintln!(
+        output::note(&format!(
             "round {round} of {}: Redis commands per grant: {}",
             bench.rounds,
             last.collect::<Vec<_>>().join(", ")
-        );
+        ));
     }
     bench.check_no_leftover_keys().await?;
 

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 
 use super::ContentionRunner;
 use super::report::{GoalMetric, GoalThreshold, ResultTable, number};
-use crate::Error;
 use crate::driver::checker::{SafetyChecker, SafetyViolation};
 use crate::driver::contenders::LOCK_OPTIONS;
 use crate::rpc_client::{H2Client, RpcClient};
@@ -15,6 +14,7 @@ use crate::servers::redis_admin::RedisAdminClient;
 use crate::stats::{LatencySamples, micros};
 use crate::targets::client::{LockClient, OperationError};
 use crate::targets::unary::UnaryClient;
+use crate::{Error, output};
 
 /// The maximum acceptable delay without notifications, in milliseconds: the longest polling
 /// interval plus one round trip.
@@ -38,9 +38,9 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     let waiter = H2Client::connect(other.address()).await?;
     let mut clients = [holder, waiter].map(|rpc_client| UnaryClient::new(rpc_client, LOCK_OPTIONS));
 
-    eprintln!(
+    output::note(&format!(
         "timing {trials} releases on another proxy with pub/sub notifications, and {trials} without"
-    );
+    ));
     let checker = SafetyChecker::default();
     let mut rows = Vec::new();
     let mut delays = Vec::new();

@@ -1,5 +1,6 @@
 //! The arguments of `redlockd-bench load`, with their defaults and validation.
 
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -22,10 +23,10 @@ use crate::servers::external::ExternalServerArgs;
 use crate::servers::fault::{FaultPlan, FaultTiming};
 use crate::servers::redis_access::RedisAccess;
 use crate::servers::redis_admin::mask_passwords;
-use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT, ServersArgs};
+use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT, ServersArgs, block_on};
 use crate::stats::saturation::ESTIMATED_SEARCH_WINDOWS;
 use crate::targets::client::LockOptions;
-use crate::targets::{BenchTarget, direct};
+use crate::targets::{BenchTarget, direct, permissions};
 
 /// The rate in cycles per second at which `--rate find` starts its search.
 const DEFAULT_SEARCH_START_RATE: f64 = 1000.0;
@@ -67,10 +68,13 @@ const MAX_WARM_UP_WITH_DURATION: Duration = Duration::from_secs(1);
 pub struct LoadArgs {
     /// Measure these lock implementations [default: all except json, bare and set-nx; etcd is
     /// omitted if it is not installed, with a fault, with external servers, or with contended names
-    /// and no --wait; targets that external servers cannot support are omitted; with --cluster:
-    /// unary, tonic, stream and set-nx]
+    /// and no --wait; targets that external servers cannot support, or that their ACL denies, are
+    /// omitted; with --cluster: unary, tonic, stream and set-nx]
     #[arg(short, long, value_delimiter = ',', value_name = "TARGETS")]
     pub targets: Vec<BenchTarget>,
+    /// Whether `targets` was filled with the defaults.
+    #[arg(skip)]
+    has_default_targets: bool,
     /// Number of concurrent clients; each value in the list is measured separately. With --rate,
     /// the maximum number of cycles in flight; further cycles wait for a free client [default: 64;
     /// with --rate: 1024]
@@ -280,6 +284,10 @@ fn rates(text: &str) -> Result<RatePlan, String> {
     }
 }
 
+fn note_skipped(target: BenchTarget, reason: &dyn Display) {
+    output::note(&format!("Skipping {}: {reason}.", target.name()));
+}
+
 fn with_overrun(length: Duration, overrun: Duration) -> Duration {
     if length.is_zero() { length } else { length + overrun }
 }
@@ -306,6 +314,7 @@ impl LoadArgs {
             return;
         }
 
+        self.has_default_targets = true;
         for target in self.targets() {
             let availability = match target {
                 BenchTarget::Etcd if self.etcd.is_missing() => {
@@ -316,7 +325,22 @@ impl LoadArgs {
             };
             match availability {
                 Ok(()) => self.targets.push(target),
-                Err(why) => output::note(&format!("Skipping {}: {why}.", target.name())),
+                Err(why) => note_skipped(target, &why),
+            }
+        }
+    }
+
+    /// Removes the default targets that the ACL of `servers` denies, and prints a note for each.
+    async fn skip_denied_defaults(&mut self, servers: &BenchServers) {
+        if !self.has_default_targets {
+            return;
+        }
+
+        let name = format!("{}permissions", run_prefix(&self.name_prefix));
+        for target in std::mem::take(&mut self.targets) {
+            match permissions::find_denial(target, servers, &name).await {
+                Some(denial) => note_skipped(target, &format!("the ACL denies it on {denial}")),
+                None => self.targets.push(target),
             }
         }
     }
@@ -623,15 +647,20 @@ impl LoadArgs {
 
     /// Checks the output file, then starts temporary servers or prepares the external ones. Must be
     /// called from the main thread.
-    pub fn start(&self) -> Result<BenchServers, Error> {
+    pub fn start(&mut self) -> Result<BenchServers, Error> {
         completion::check_output_file(self.json.as_deref())?;
         output::note(&self.describe_servers()?);
 
         if self.is_external() {
             let mut servers =
                 BenchServers::external(&self.servers, &self.external, self.cluster.url())?;
+            block_on(async {
+                self.skip_denied_defaults(&servers).await;
+                Ok(())
+            })?;
+
             if !servers.has_external_proxies() || self.targets().contains(&BenchTarget::Direct) {
-                servers.join_nodes(&self.servers, &run_prefix(&self.name_prefix))?;
+                servers.join_nodes(&self.servers)?;
             }
             Ok(servers)
         } else if self.cluster.is_used() {

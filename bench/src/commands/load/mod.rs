@@ -48,7 +48,7 @@ async fn measure(
     let targets = args.targets();
     if servers.is_external() && targets.iter().any(|target| target.uses_proxy()) {
         for proxy in servers.proxies() {
-            trial::wait_until_serving(&proxy, bench).await?;
+            trial::wait_until_serving(&proxy, servers, bench).await?;
         }
     }
 

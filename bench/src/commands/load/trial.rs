@@ -6,16 +6,16 @@
 use std::time::Duration;
 
 use redlockd::proto::acquire_response::Outcome;
-use redlockd::proto::lock_service_client::LockServiceClient;
-use redlockd::proto::{AcquireRequest, ReleaseRequest};
+use redlockd::proto::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse};
 use redlockd_cli::CliError;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::Error;
 use crate::driver::runner::BenchRunner;
-use crate::servers::STARTUP_TIMEOUT;
-use crate::targets::unary;
+use crate::rpc_client::{RpcClient, TonicClient};
+use crate::servers::{BenchServers, STARTUP_TIMEOUT};
+use crate::targets::unary::{self, ACQUIRE, RELEASE};
 use crate::transport::ServerAddress;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,9 +24,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// Waits until `proxy` serves an acquire of the run. Fails at once if waiting cannot help.
-pub async fn wait_until_serving(proxy: &ServerAddress, bench: &BenchRunner) -> Result<(), Error> {
+pub async fn wait_until_serving(
+    proxy: &ServerAddress,
+    servers: &BenchServers,
+    bench: &BenchRunner,
+) -> Result<(), Error> {
     // The name is outside the run's prefix, so that a failed attempt causes no leftover key.
     let name = format!("{}-trial", bench.prefix().trim_end_matches('/'));
+    if let Some(log) = servers.lock_log() {
+        log.add_name(&name);
+    }
+
     let request = AcquireRequest { wait: None, ..unary::request(&name, bench.settings.options) };
     let started = Instant::now();
     let mut has_logged = false;
@@ -51,11 +59,12 @@ pub async fn wait_until_serving(proxy: &ServerAddress, bench: &BenchRunner) -> R
 /// Acquires and releases a lock. Returns the status of a failed request, or `Err` without a
 /// connection.
 async fn attempt(proxy: &ServerAddress, request: AcquireRequest) -> Result<Option<Status>, Error> {
-    let mut client = LockServiceClient::new(proxy.channel().await?);
-    match client.acquire(request).await.map(|response| response.into_inner().outcome) {
+    let mut client = TonicClient::connect(proxy).await?;
+    let response: Result<AcquireResponse, _> = client.call(ACQUIRE, request).await;
+    match response.map(|response| response.outcome) {
         Ok(Some(Outcome::Granted(grant))) => {
             let release = ReleaseRequest { lock_id: grant.lock_id, ..Default::default() };
-            Ok(client.release(release).await.err())
+            Ok(client.call::<_, ReleaseResponse>(RELEASE, release).await.err())
         }
         outcome => Ok(outcome.err()),
     }

@@ -33,8 +33,12 @@ impl BenchRunner {
         }
 
         let prefix = format!("{}{}", self.prefix(), self.name_set);
-        let workload =
-            ClientWorkload { names: self.settings.names, prefix, hold: self.settings.hold };
+        let workload = ClientWorkload {
+            names: self.settings.names,
+            prefix,
+            hold: self.settings.hold,
+            log: servers.lock_log().cloned(),
+        };
         let driver = self.connect_driver(target, servers, proxies, clients, workload).await?;
 
         let redis_cluster = servers.redis_cluster().is_some();

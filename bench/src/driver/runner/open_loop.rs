@@ -5,6 +5,7 @@ use crate::Error;
 use crate::driver::aggregate::{cpu_us_per_pair, step};
 use crate::driver::arrivals::{ArrivalProcess, RateRamp};
 use crate::driver::window::{WindowResult, WindowSpec};
+use crate::report::labels;
 use crate::results::{OpenLoopResult, RateStepResult, SaturationPoint};
 use crate::servers::BenchServers;
 use crate::stats::saturation::{SaturationCriteria, SaturationSearch};
@@ -127,13 +128,12 @@ impl BenchRunner {
         let window = self.window(run, &spec).await?;
         let step = self.rate_step(run, window, rate, open.criteria);
 
-        let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
-        let target = run.target.name();
-        let p99 = step.acquire.p99_ms;
         self.log(&format!(
-            "{target} at {rate:.0} cycles/s: achieved {:.0} cycles/s, acquire p99 {p99:.2} ms; \
-             {verdict}",
-            step.achieved_per_s
+            "{} at {rate:.0} cycles/s: {}; acquire p99 {:.2} ms; {}",
+            run.target.name(),
+            labels::achieved(&step),
+            step.acquire.p99_ms,
+            labels::verdict(&step),
         ));
         Ok(step)
     }

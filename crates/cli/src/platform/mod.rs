@@ -24,7 +24,8 @@ mod watchdog;
 pub(crate) use process_tree::ProcessTree;
 pub use processes::is_running;
 pub(crate) use processes::{ProcessInfo, is_ancestor, parent_of};
-pub(crate) use signal_actions::{is_ignored, is_resumed_during, remove_handler, send_unhandled};
+pub use signal_actions::is_ignored;
+pub(crate) use signal_actions::{is_resumed_during, remove_handler, send_unhandled};
 use watchdog::KillScope;
 pub use watchdog::Watchdog;
 

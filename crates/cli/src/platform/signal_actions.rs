@@ -7,7 +7,7 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, kill, sig
 use nix::unistd::Pid;
 
 /// Returns whether this process ignores `signal`.
-pub(crate) fn is_ignored(signal: Signal) -> bool {
+pub fn is_ignored(signal: Signal) -> bool {
     // SAFETY: all zeros are a valid `sigaction`. Without a new action, the call only writes the
     // current one to it.
     #[allow(unsafe_code)]

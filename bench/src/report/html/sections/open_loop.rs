@@ -1,6 +1,7 @@
 //! The report section for open-loop tests, which plots throughput and latency against the offered
 //! request rate.
 
+use crate::report::labels;
 use crate::results::{OpenLoopResult, RateStepResult};
 
 use super::super::HtmlReport;
@@ -211,6 +212,6 @@ fn cells(step: &RateStepResult) -> Vec<String> {
         format_integer(step.contended as f64),
         format_integer(step.backlog as f64),
         format_optional(step.cpu_us_per_pair),
-        step.saturated.clone().unwrap_or_else(|| "sustained".to_owned()),
+        labels::verdict(step).to_owned(),
     ]
 }

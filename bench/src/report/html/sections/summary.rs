@@ -68,7 +68,7 @@ impl HtmlReport<'_> {
 
             verdict.text(format_args!(
                 " Checked {} grants of {} locks: {} overlapping leases; {} of {} fencing tokens \
-                 did not increase; {} invalid responses; {} leftover keys in {} node scans.",
+                 did not increase; {} invalid responses; {} leftover keys in {} node checks.",
                 count(checks.grants),
                 count(checks.names),
                 count(checks.overlaps),
