@@ -144,7 +144,8 @@ class FirstTile(Replay):
         ]
         for text, name, values in cases:
             with self.subTest(name, values=values):
-                self.assert_shows(text, [series(name, values, production)])
+                no_waiters = series("redlock_waits_given_up_total", "0x20", production)
+                self.assert_shows(text, [series(name, values, production), no_waiters])
 
 
 class EndedProblem(Replay):
