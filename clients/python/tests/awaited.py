@@ -21,7 +21,7 @@ class Awaited:
 
         def call(*arguments, **options):
             result = member(*arguments, **options)
-            return self._loop.run_until_complete(result) if inspect.isawaitable(result) else Awaited(result, self._loop)
+            return self._loop.run_until_complete(result) if inspect.iscoroutine(result) else Awaited(result, self._loop)
 
         return call
 

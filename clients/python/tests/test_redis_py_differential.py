@@ -2,21 +2,29 @@
 
 import asyncio
 import contextlib
+import gc
 import importlib.util
 import itertools
 import random
 import subprocess
 import sys
 import time
+import types
 import unittest
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 from awaited import awaited
 from mock_proxy import until
 from redis_servers import IS_FULL, Deployment, redis
 
-from redlockd.redis_py import AsyncLock, Lock
+from redlockd.redis_py import AsyncLock, Lock, drivers
 from redlockd.testing import FakeService
+
+try:
+    import anyio
+except ImportError:
+    anyio = None
 
 SEEDS = range(20 if IS_FULL else 2)
 STEPS = 50
@@ -168,28 +176,28 @@ class EventLoops(unittest.TestCase):
             await asyncio.sleep(0)
             return task
 
-        async def run(stage):
+        async def run(stage, token):
             # With several connections, redis-py itself keeps the order only most of the time.
             async with self.deployment.connect(module=redis.asyncio, single_connection_client=True) as server:
                 first, second = (self.lock(server, stage, stage, 600) for _ in range(2))
                 async with first:  # This loads the scripts.
                     await first.extend(1)
 
-                await first.acquire()
+                await first.acquire(token=token)
                 calls = [await start(first.extend(1)), await start(first.release())]
-                is_acquired = await second.acquire(blocking=False)
+                is_acquired = await second.acquire(blocking=False, token=token)
                 calls.append(await start(second.release()))
                 return is_acquired, await first.locked(), await asyncio.gather(*calls)
 
-        for stage in self.STAGES * 5:
-            self.assertEqual(asyncio.run(run(stage)), (True, False, [True, None, None]), stage)
+        for case in itertools.product(self.STAGES * 5, (None, "job")):
+            self.assertEqual(asyncio.run(run(*case)), (True, False, [True, None, None]), case)
 
     def test_a_release_that_is_not_awaited_outlasts_its_loop(self):
-        async def start_release(server, stage):
+        async def start_release(server, stage, token):
             lock = self.lock(server, stage, stage, 600)
             async with lock:  # This loads the script.
                 pass
-            await lock.acquire()
+            await lock.acquire(token=token)
             release = asyncio.ensure_future(lock.release())
             await asyncio.sleep(0)
 
@@ -199,8 +207,195 @@ class EventLoops(unittest.TestCase):
             await asyncio.wait([release])
             await server.aclose()
 
-        for stage in self.STAGES:
+        for stage, token in itertools.product(self.STAGES, (None, "job")):
             server = self.deployment.connect(module=redis.asyncio, single_connection_client=True, socket_timeout=None)
-            asyncio.run(start_release(server, stage))
+            asyncio.run(start_release(server, stage, token))
             observer = self.lock(self.deployment.redis, "both", stage, 600)
             until(f"the release in {stage}", lambda observer=observer: not observer.locked())
+
+
+@types.coroutine
+def call_at_await(work, index, function):
+    """Runs a coroutine, and calls `function` just before it suspends for the time with this index."""
+    resume, value = work.send, None
+    for count in itertools.count():
+        try:
+            future = resume(value)
+        except StopIteration as finished:
+            return finished.value
+        if count == index:
+            function()
+        try:
+            resume, value = work.send, (yield future)
+        except asyncio.CancelledError as error:
+            resume, value = work.throw, error
+
+
+@unittest.skipUnless(anyio, "anyio is not installed")
+class Cancellation(unittest.TestCase):
+    """Cancels each call at each of its awaits. asyncio cancels once, and anyio again at every later await.
+
+    As with redis-py, only the cancellation may escape, and nothing may be logged. redis-py itself
+    frees the lock only if it has already sent its command. The drop-in always does.
+    """
+
+    @classmethod
+    def setUpClass(cls):
+        cls.deployment = Deployment()
+        cls.addClassCleanup(cls.deployment.close)
+        gc.freeze()  # This keeps the collection after each case short.
+        cls.addClassCleanup(gc.unfreeze)
+        cls.names = map(str, itertools.count())
+        with cls.deployment.redis.lock("scripts", timeout=60) as lock:
+            lock.extend(1)
+            lock.reacquire()
+
+    def configure(self, base, stage):
+        return base.configured(stage=stage, namespace="shop", client=self.deployment.client)
+
+    def is_locked(self, name, stage="both"):
+        return self.configure(Lock, stage)(self.deployment.redis, name).locked()
+
+    async def cancel(self, call, index, canceller):
+        """Returns whether the call had an await with this index."""
+        with anyio.CancelScope() as scope, contextlib.suppress(*[asyncio.CancelledError] * (canceller == "asyncio")):
+            cancel = Mock(side_effect=scope.cancel if canceller == "anyio" else asyncio.current_task().cancel)
+            await call_at_await(call, index, cancel)
+            await asyncio.sleep(0)
+        return cancel.called
+
+    def at_every_await(self, prepare, check, stages=("unchanged", "redis", "both", "redlockd")):
+        """Cancels the call that `prepare` returns. `check` runs before the loop can do anything else."""
+
+        async def run(case, index):
+            asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+            async with self.deployment.connect(module=redis.asyncio) as server:
+                lock_class = None if case.stage == "unchanged" else self.configure(AsyncLock, case.stage)
+                lock = server.lock(case.name, 600, lock_class=lock_class)
+                with patch.object(server, "evalsha", wraps=server.evalsha) as scripts:
+                    was_cancelled = await self.cancel(await prepare(lock, case), index, case.canceller)
+                    if was_cancelled and case.stage != "unchanged":
+                        check(case)
+                    while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+                        await asyncio.wait(tasks)
+
+                if case.token is not None:  # A second release could free the next holder's lock.
+                    self.assertLessEqual(
+                        [call.args[0] for call in scripts.call_args_list].count(lock.lua_release.sha), 1
+                    )
+                return was_cancelled
+
+        # A busy machine can take longer than the real delay.
+        with patch.object(drivers, "_MAX_CANCELLATION_DELAY", 20):
+            for stage, token, canceller in itertools.product(stages, (None, "job"), ("anyio", "asyncio")):
+                for index in itertools.count():
+                    logged = []
+                    case = types.SimpleNamespace(stage=stage, token=token, canceller=canceller, name=next(self.names))
+                    was_cancelled = False
+                    with self.subTest(**vars(case), index=index):
+                        was_cancelled = asyncio.run(run(case, index))
+                        gc.collect()  # asyncio logs the error of a task when it is destroyed.
+                        self.assertEqual(logged, [])
+                        self.assertTrue(was_cancelled or index > 0)
+                    if not was_cancelled:
+                        break
+
+    def assert_free(self, case):
+        self.assertFalse(self.is_locked(case.name))
+
+    def test_a_release_that_must_first_connect(self):
+        async def prepare(lock, case):
+            await lock.acquire(token=case.token)
+            await lock.redis.connection_pool.disconnect()
+            return lock.__aexit__(None, None, None)
+
+        self.at_every_await(prepare, self.assert_free, ("redis", "both"))
+
+    def test_a_block(self):
+        async def work(lock):
+            try:
+                await asyncio.sleep(0.001)
+            finally:
+                await lock.__aexit__(None, None, None)
+
+        async def prepare(lock, case):
+            await lock.acquire(token=case.token)
+            return work(lock)
+
+        self.at_every_await(prepare, self.assert_free)
+
+    def test_a_release_by_token_or_by_name(self):
+        async def prepare(lock, case):
+            self.configure(Lock, case.stage)(self.deployment.redis, case.name, 600).acquire(token="job")
+            return lock.do_release(case.token) if case.token else lock.force_release()
+
+        self.at_every_await(prepare, self.assert_free, ("redis", "both", "redlockd"))
+
+    def test_the_release_of_a_subclass_with_a_copied_token(self):
+        async def prepare(lock, case):
+            class Deleting(type(lock)):
+                async def do_release(self, token):
+                    await self.redis.delete(self.name)
+
+            await lock.acquire(token=case.token)
+            copy = Deleting(lock.redis, lock.name)
+            copy.local.token = lock.local.token
+            return copy.release()
+
+        self.at_every_await(prepare, self.assert_free, ("both", "redlockd"))
+
+    def test_an_acquire(self):
+        async def prepare(lock, case):
+            case.lock = lock
+            return lock.acquire(token=case.token)
+
+        def check(case):
+            if case.lock.local.token is None and case.stage != "redis":
+                # As in redis-py, a cancelled SET can leave a key that has the caller's token.
+                until("the release", lambda: not self.is_locked(case.name, "redlockd" if case.token else "both"))
+
+        self.at_every_await(prepare, check)
+
+    def test_an_acquire_that_takes_the_key_and_is_refused_the_lease(self):
+        async def prepare(lock, case):
+            self.configure(Lock, "redlockd")(self.deployment.redis, case.name, 600).acquire()
+            return lock.acquire(blocking=False, token=case.token)
+
+        def check(case):
+            self.assertTrue(self.is_locked(case.name, "redlockd"))
+            if case.token is None:
+                self.assertFalse(self.is_locked(case.name, "redis"))
+
+        self.at_every_await(prepare, check, ["both"])
+
+    def test_the_calls_of_a_holder(self):
+        async def use(lock):
+            self.assertTrue(await lock.extend(1) and await lock.reacquire())
+            self.assertTrue(await lock.owned() and await lock.locked())
+
+        async def prepare(lock, case):
+            await lock.acquire(token=case.token)
+            return use(lock)
+
+        def check(case):
+            for stage in {case.stage} if case.stage != "both" else {"redis", "redlockd"}:
+                self.assertTrue(self.is_locked(case.name, stage))
+
+        self.at_every_await(prepare, check)
+
+    def test_a_stalled_release_lets_its_caller_go_and_continues(self):
+        async def run(stage, token):
+            async with self.deployment.connect(module=redis.asyncio) as server:
+                lock = self.configure(AsyncLock, stage)(server, next(self.names), 600)
+                await lock.acquire(token=token)
+                self.deployment.redis.execute_command("CLIENT PAUSE", 60_000, "WRITE")
+                try:
+                    await self.cancel(lock.__aexit__(None, None, None), 0, "anyio")
+                    self.assertTrue(self.deployment.redis.exists(lock.name))
+                finally:
+                    self.deployment.redis.execute_command("CLIENT UNPAUSE")
+                await asyncio.to_thread(until, "the release", lambda: not self.is_locked(lock.name))
+                await asyncio.gather(*drivers._tasks, return_exceptions=True)
+
+        for stage, token in itertools.product(("redis", "both"), (None, "job")):
+            asyncio.run(run(stage, token))

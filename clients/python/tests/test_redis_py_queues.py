@@ -85,7 +85,7 @@ class TaskQueues(unittest.TestCase):
             # taskiq takes its lock after a message, so only a second one shows the effect.
             for worker in workers * 2:
                 worker.run_task(takes_lock=False)
-                self.assertNotRegex(worker.read_log(), "redlockd: |will fail in the stages")
+                self.assertNotRegex(worker.read_log(), "redlockd: |will fail in the stages|reaches only the key")
             if time.monotonic() >= end:
                 return
             time.sleep(2)

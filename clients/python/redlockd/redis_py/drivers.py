@@ -7,16 +7,24 @@ suspends, so those coroutines need no event loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Coroutine
 from typing import Any, Callable, TypeVar
 
-from .. import aio
+from .. import aio, clock
 from ..coroutines import run_blocking
 from ..engine import Engine
 from ..errors import Error
 from . import library
+from .plain_commands import is_own_command
 
 T = TypeVar("T")
+
+# Seconds for which a cancelled caller still waits for a release. That then continues on its own.
+_MAX_CANCELLATION_DELAY = 0.1
+
+# An event loop has only weak references to its tasks.
+_tasks: set[asyncio.Task[Any]] = set()
 
 
 class Driver:
@@ -24,10 +32,29 @@ class Driver:
 
     #: The methods and scripts of redis-py's own class.
     original = library.BLOCKING
+    #: Whether `finish` starts its work only after the event loop's other ready tasks.
+    defers_work = False
 
-    async def redis(self, result: Any, must_finish: bool = False) -> Any:
-        """Completes a call of redis-py. With `must_finish`, it continues after a cancellation."""
-        return result
+    async def redis(self, function: Callable[..., Any], *arguments: object, **options: object) -> Any:
+        """Calls a function of redis-py. Its commands count as the lock's own."""
+        previous = is_own_command.get()
+        try:
+            is_own_command.set(True)
+            return await self._resolve(function(*arguments, **options))
+        finally:
+            is_own_command.set(previous)  # `reset` fails if the garbage collector closes the caller.
+
+    async def finish(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Runs `work` once, and to its end even if the caller is cancelled."""
+        return await work()
+
+    async def finish_repeatable(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Starts `work` at once. If the caller is cancelled, runs it again and to its end."""
+        return await work()
+
+    async def poll(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs a coroutine that only sleeps. Unlike `proxy`, this needs no client of redlockd."""
+        run_blocking(work)
 
     async def proxy(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
         """Runs a call of the proxy. Without `must_finish`, a cancellation or `close` ends it."""
@@ -37,6 +64,9 @@ class Driver:
         """Starts a call of the proxy if that does not block. Returns the function that completes it."""
         return lambda: self.proxy(engine, work())
 
+    async def _resolve(self, result: Any) -> Any:
+        return result
+
     async def _run(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool) -> T:
         return run_blocking(work) if must_finish else engine.run(work)
 
@@ -45,18 +75,76 @@ class AsyncDriver(Driver):
     """The asyncio driver."""
 
     original = library.ASYNCIO
+    defers_work = True
 
-    async def redis(self, result: Any, must_finish: bool = False) -> Any:
-        """Awaits a call of redis-py."""
-        return await (asyncio.shield(result) if must_finish else result)
+    async def finish(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Runs `work` in a task of its own."""
+        has_started = False
+
+        def start_work() -> Awaitable[T]:
+            nonlocal has_started
+            has_started = True
+            return work()
+
+        task = _spawn(start_work)
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            if task.cancelled() and not has_started:  # The end of `asyncio.run` cancels every task.
+                task = _spawn(work)
+            await _delay_cancellation(task)
+            raise
+        return task.result()
+
+    async def finish_repeatable(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Runs `work` in the caller's task, and after a cancellation in a task of its own."""
+        try:
+            return await work()
+        except asyncio.CancelledError:
+            await _delay_cancellation(_spawn(work))
+            raise
+
+    async def poll(self, work: Coroutine[Any, Any, None]) -> None:
+        """Sleeps on the event loop."""
+        with contextlib.closing(work):
+            for wait in work.__await__():
+                await asyncio.sleep(wait.deadline - clock.now())
 
     def start(self, engine: Engine, work: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Awaitable[T]]:
         """Starts a call of the proxy on the background thread."""
         task = engine.scheduler.spawn(work())
         return lambda: _translate_errors(aio._result_of(task))
 
+    async def _resolve(self, result: Any) -> Any:
+        return await result
+
     async def _run(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool) -> T:
         return await (aio._result_of(engine.scheduler.spawn(work)) if must_finish else aio._call(engine, work))
+
+
+def _spawn(work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+    """Starts a task whose error asyncio does not log if its caller has gone."""
+
+    async def run() -> T:
+        return await work()
+
+    def forget(task: asyncio.Task[T]) -> None:
+        _tasks.discard(task)
+        if not task.cancelled():
+            task.exception()
+
+    task = asyncio.create_task(run())
+    _tasks.add(task)
+    task.add_done_callback(forget)
+    return task
+
+
+async def _delay_cancellation(task: asyncio.Task[Any]) -> None:
+    """Waits briefly for a task. A cancelled caller may next close its Redis client or its loop."""
+    deadline = clock.now() + _MAX_CANCELLATION_DELAY
+    while not task.done() and clock.now() < deadline:
+        with contextlib.suppress(asyncio.CancelledError):  # anyio cancels again at every await.
+            await asyncio.wait([task], timeout=deadline - clock.now())
 
 
 async def _translate_errors(call: Awaitable[T]) -> T:

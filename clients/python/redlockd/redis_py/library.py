@@ -28,14 +28,21 @@ _REDBEAT_SCRIPT = "b39a6eec215c12cc8e657136284fe9a375c8b153b515917fa6a09b92a76e3
 
 def locate_key(lock: Any) -> tuple[int, bytes]:
     """Returns the database number and the key under which Redis stores a lock."""
-    client = lock.redis
-    pool = getattr(client, "connection_pool", None)  # A cluster client has none.
-    database = 0 if pool is None else int(pool.connection_kwargs.get("db") or 0)
-
     key = encode(lock, lock.name)
-    if prefix := getattr(client, "global_keyprefix", ""):  # Celery's broker client adds this prefix.
+    if prefix := find_key_prefix(lock.redis):
         key = encode(lock, prefix) + key
-    return database, key
+    return find_database(lock.redis), key
+
+
+def find_database(client: object) -> int:
+    """Returns the database number of a client or a pipeline."""
+    pool = getattr(client, "connection_pool", None)  # A cluster client has none.
+    return 0 if pool is None else int(pool.connection_kwargs.get("db") or 0)
+
+
+def find_key_prefix(client: object) -> object:
+    """Returns the prefix that Celery's broker client adds to keys, or "" for another client."""
+    return getattr(client, "global_keyprefix", "")
 
 
 def encode(lock: Any, value: object) -> bytes:

@@ -17,10 +17,11 @@ import redis.lock
 from .. import clock
 from ..base import BaseClient
 from ..coroutines import run_blocking
+from . import plain_commands
 from .drivers import AsyncDriver, Driver
 from .settings import read_settings
 from .stages import Attempt, StagedLock
-from .task_queues import mark_if_called_by_broker
+from .task_queues import is_broker_lock, mark_if_called_by_broker
 
 L = TypeVar("L")
 
@@ -197,6 +198,9 @@ def install(*, stage: str | None = None, namespace: str | None = None, client: B
     `REDLOCKD_STAGE`. `namespace` starts each lock name, and defaults to `REDLOCKD_NAMESPACE`.
     Raises `Invalid` if either is missing. `client` defaults to the client of `redlockd.lock`. A
     client of either kind serves both blocking and asyncio locks.
+
+    In the stages `redis` and `both`, this also logs a warning, once per command, if the program
+    itself sends a command such as `DEL` or `GET` to the key of a lock that it has recently used.
     """
     settings = read_settings(stage, namespace, client)
     for target, source in ((redis.lock.Lock, Lock), (redis.asyncio.lock.Lock, AsyncLock)):
@@ -204,9 +208,15 @@ def install(*, stage: str | None = None, namespace: str | None = None, client: B
         for name in _INSTALLED:
             setattr(target, name, inspect.getattr_static(source, name))
 
+    if settings.uses_redis:
+        plain_commands.start()
+    else:
+        plain_commands.stop()
+
 
 def uninstall() -> None:
     """Undoes `install`, for example after a test. Release all locks first."""
+    plain_commands.stop()
     for target, driver in ((redis.lock.Lock, _BLOCKING), (redis.asyncio.lock.Lock, _ASYNCIO)):
         for name in (*_INSTALLED, _SETTINGS):
             if hasattr(driver.original, name):
@@ -218,6 +228,8 @@ def uninstall() -> None:
 def _staged(lock: object, driver: Driver = _BLOCKING) -> StagedLock:
     if not hasattr(lock, _SETTINGS):
         setattr(lock, _SETTINGS, read_settings())
+    if not is_broker_lock(lock):
+        plain_commands.watch(lock)
     return StagedLock(lock, getattr(lock, _SETTINGS), driver)
 
 

@@ -1,7 +1,7 @@
 """The releases that this process has started, by lock name.
 
 Redis runs a release that nobody awaits before the program's next call. A release of a lease takes
-longer, so that call would overtake it and find the lock held.
+longer, and one in a task of its own starts later. That call would overtake it and find the lock held.
 """
 
 from __future__ import annotations

@@ -33,9 +33,6 @@ _MAX_LOST_GRANTS = 3
 # Seconds after the end of a wait from which a refusal shows that the caller was blocked.
 _LATE_REFUSAL = 0.5
 
-# Seconds for which a cancelled release still waits for Redis. It then continues on its own.
-_MAX_CANCELLATION_DELAY = 0.1
-
 _REDIS_ERRORS = (RedisError, RedisClusterException)
 
 _log = logging.getLogger("redlockd")
@@ -71,6 +68,8 @@ class StagedLock:
         self._settings = settings._replace(uses_redis=True, uses_redlockd=False) if self._stays_in_redis else settings
         self._driver = driver
         self._original = driver.original
+        #: Whether a release of the key continues after this call's cancellation.
+        self._has_detached_release = False
 
     @property
     def _name(self) -> str:
@@ -112,7 +111,7 @@ class StagedLock:
 
     async def _wait_for_release(self) -> None:
         if releases.running and releases.is_running_elsewhere(self._name):
-            await self._driver.proxy(self._settings.client._ensure_engine(), releases.wait(self._name))
+            await self._driver.poll(releases.wait(self._name))
 
     # Acquiring
 
@@ -166,7 +165,7 @@ class StagedLock:
                 await self._release_key(token)
             return False
         except BaseException as error:
-            await self._abandon(token, lease, uses_redis, error)
+            await self._abandon(token, lease, uses_redis and not self._has_detached_release, error)
             raise
 
     async def _abandon(self, token: object, lease: TimedLease, has_key: bool, cause: BaseException) -> None:
@@ -212,35 +211,36 @@ class StagedLock:
         except BaseException as error:
             # A cancelled SET may have run. If it has not, a reused token may be another holder's.
             was_cancelled = self._settings.uses_redis and not isinstance(error, _REDIS_ERRORS)
+            has_key = has_key and not self._has_detached_release
             await self._abandon(token, lease, has_key or (was_cancelled and attempt.has_unique_token), error)
             raise
 
     async def _take_key(self, token: object) -> bool:
-        return bool(await self._driver.redis(self._original.do_acquire(self._lock, token)))
+        return bool(await self._driver.redis(self._original.do_acquire, self._lock, token))
 
     async def _refresh_key(self, token: object) -> bool:
         """Resets the key's timeout after the request for the lease, or retakes a key that has ended."""
         lock = self._lock
         if lock.timeout:
-            call = lock.lua_reacquire(keys=[lock.name], args=[token, int(lock.timeout * 1000)], client=lock.redis)
-            is_held = bool(await self._driver.redis(call))
+            arguments = [token, int(lock.timeout * 1000)]
+            is_held = await self._driver.redis(lock.lua_reacquire, keys=[lock.name], args=arguments, client=lock.redis)
         else:
-            stored = await self._driver.redis(lock.redis.get(lock.name))
+            stored = await self._driver.redis(lock.redis.get, lock.name)
             is_held = stored is not None and library.encode(lock, stored) == library.encode(lock, token)
-        return is_held or await self._take_key(token)
+        return bool(is_held) or await self._take_key(token)
 
     # Inspecting
 
     async def locked(self) -> bool:
         """Returns whether anyone holds the key or the lease."""
         await self._wait_for_release()
-        if self._settings.uses_redis and await self._driver.redis(self._original.locked(self._lock)):
+        if self._settings.uses_redis and await self._driver.redis(self._original.locked, self._lock):
             return True
         return self._settings.uses_redlockd and await self._find_lease_id(None) is not None
 
     async def owned(self) -> bool:
         """Returns whether the lock's token holds the lock."""
-        has_key = self._settings.uses_redis and bool(await self._driver.redis(self._original.owned(self._lock)))
+        has_key = self._settings.uses_redis and bool(await self._driver.redis(self._original.owned, self._lock))
         token = self._token
         if not self._settings.uses_redlockd or token is None:
             return has_key
@@ -281,16 +281,27 @@ class StagedLock:
         grant = self._find_grant(token)
         if grant is None:
             was_held = await self.release_by_name(library.encode(self._lock, token))
-        elif grant.lease is None:
-            was_held = await self._release_own_key(grant)
         else:
-            with releases.track(self._name):
-                was_held = await self._release_own(grant, grant.lease, self._settings.uses_redis)
-
-        if grant is not None:
+            was_held = await self._release_grant(grant)
             grant.is_settled = True  # Clearing `local` could drop the grant of another thread.
         if not was_held:
             raise library.not_owned(self._lock, "release")
+
+    async def _release_grant(self, grant: Grant) -> bool:
+        """Releases all that an acquire has taken, even if the caller is cancelled."""
+
+        def release() -> Awaitable[bool]:
+            if grant.lease is None:
+                return self._delete_key(grant.token)
+            return self._release_own(grant, grant.lease, self._settings.uses_redis)
+
+        # A cancelled command may have run. A reused token can then be the next holder's, so its release
+        # must not be repeated. Any other starts at once, which keeps it before the program's next command.
+        finish = self._driver.finish_repeatable if grant.has_unique_token else self._driver.finish
+        if grant.lease is None and (grant.has_unique_token or not self._driver.defers_work):
+            return await finish(release)
+        with releases.track(self._name):
+            return await finish(release)
 
     async def _release_own(self, grant: Grant, lease: TimedLease, has_key: bool) -> bool:
         # An earlier call that failed may have released either lock.
@@ -298,7 +309,7 @@ class StagedLock:
         try:
             finish_lease = self._driver.start(lease.engine, lease.release)
             try:
-                had_key = not has_key or await self._release_own_key(grant)
+                had_key = not has_key or await self._delete_key(grant.token)
             except _REDIS_ERRORS:
                 await finish_lease()
                 raise
@@ -311,19 +322,16 @@ class StagedLock:
             raise
         return (had_lease and had_key) or is_retry
 
-    async def _release_own_key(self, grant: Grant) -> bool:
-        try:
-            # A shielded call would start after the program's next command, or not before its loop ends.
-            return await self._release_key(grant.token, must_finish=False)
-        except asyncio.CancelledError:
-            if grant.has_unique_token:  # A reused token may already be the next holder's.
-                with contextlib.suppress(asyncio.TimeoutError, *_REDIS_ERRORS):
-                    await asyncio.wait_for(self._release_key(grant.token), _MAX_CANCELLATION_DELAY)
-            raise
-
     async def release_with_override(self, token: object, release: Callable[[], object]) -> None:
         """Calls `release`, which runs a subclass's `do_release`, and then ends any lease that it leaves."""
         grant = self._find_grant(token)
+        with releases.track(self._name):
+            if grant is None:  # Without the lease's lock ID, nothing can end it in the background.
+                await self._driver.finish(lambda: self._run_override(token, None, release))
+            else:
+                await self._run_override(token, grant, release)
+
+    async def _run_override(self, token: object, grant: Grant | None, release: Callable[[], object]) -> None:
         uses_redlockd = self._settings.uses_redlockd
         lease_id = None
 
@@ -336,32 +344,39 @@ class StagedLock:
             grant.is_settled = True
             return was_held
 
-        with releases.track(self._name):
+        try:
             try:
-                try:
-                    if grant is None and token is not None and not self._stays_in_redis:
-                        lease_id = await self._call(self._find_lease_id(token), uses_redlockd)
-                finally:
-                    await self._driver.redis(release())
-            except LockError:
-                # In the stage `redlockd`, the subclass never finds its key.
-                if not await end_lease() or self._settings.uses_redis:
-                    raise
-            except BaseException as error:
-                # If redis-py keeps the token after a network error, the holder still owns the lock.
-                can_retry = isinstance(error, library.NETWORK_ERRORS) and self._token == token
-                if grant is not None and grant.lease is not None and not (can_retry or grant.lease.is_released):
-                    grant.lease.abandon()
+                if grant is None and token is not None and not self._stays_in_redis:
+                    lease_id = await self._call(self._find_lease_id(token), uses_redlockd)
+            finally:
+                await self._driver.redis(release)
+        except LockError:
+            # In the stage `redlockd`, the subclass never finds its key.
+            if not await end_lease() or self._settings.uses_redis:
                 raise
-            else:
-                await end_lease()
+        except BaseException as error:
+            # If redis-py keeps the token after a network error, the holder still owns the lock.
+            can_retry = isinstance(error, library.NETWORK_ERRORS) and self._token == token
+            if grant is not None and grant.lease is not None and not (can_retry or grant.lease.is_released):
+                grant.lease.abandon()
+            raise
+        else:
+            await end_lease()
 
-    async def _release_key(self, token: object, must_finish: bool = True) -> bool:
+    async def _release_key(self, token: object) -> bool:
+        """Runs `_delete_key` to its end, even if the caller is cancelled."""
+        try:
+            return await self._driver.finish(lambda: self._delete_key(token))
+        except asyncio.CancelledError:
+            self._has_detached_release = True  # A second one could hit the next holder of a reused token.
+            raise
+
+    async def _delete_key(self, token: object) -> bool:
         """Deletes the key if `token` holds it, or with `None` in any case. Returns whether it did."""
         if token is None:
-            return bool(await self._driver.redis(self._lock.redis.delete(self._lock.name), must_finish))
+            return bool(await self._driver.redis(self._lock.redis.delete, self._lock.name))
         try:
-            await self._driver.redis(self._original.do_release(self._lock, token), must_finish)
+            await self._driver.redis(self._original.do_release, self._lock, token)
         except LockNotOwnedError:
             return False
         return True
@@ -374,7 +389,7 @@ class StagedLock:
         if self._stays_in_redis:
             return await self._release_key(token)
         with releases.track(self._name):
-            return await self._release_both_by_name(token)
+            return await self._driver.finish(lambda: self._release_both_by_name(token))
 
     async def _release_both_by_name(self, token: bytes | None) -> bool:
         settings = self._settings
@@ -386,7 +401,7 @@ class StagedLock:
             lease_id = await self._call(self._find_lease_id(token), settings.uses_redlockd)
         finally:
             try:
-                had_key = await self._call(self._release_key(token), settings.uses_redis)
+                had_key = await self._call(self._delete_key(token), settings.uses_redis)
             finally:
                 if lease_id is not None:
                     had_lease = await self._call(self._delete_lease(lease_id, reason), settings.uses_redlockd)
@@ -441,7 +456,7 @@ class StagedLock:
     ) -> bool:
         if not self._settings.uses_redlockd:
             is_copy = self._find_grant(self._token) is None
-            is_extended = bool(await self._driver.redis(extend_key()))
+            is_extended = bool(await self._driver.redis(extend_key))
             if is_copy and is_extended:
                 self._refuse_or_warn(unsupported.copied_token(self._lock, action))
             return is_extended
@@ -450,7 +465,7 @@ class StagedLock:
         if lease is not None:
             had_time_left = lease.has_time_left
             with contextlib.suppress(LockNotOwnedError):
-                has_key = not self._settings.uses_redis or await self._driver.redis(extend_key())
+                has_key = not self._settings.uses_redis or await self._driver.redis(extend_key)
                 if has_key and await self._driver.proxy(lease.engine, extend_lease(lease)):
                     return True
             if had_time_left and lease.is_released:  # Redis would have run this call before that release.

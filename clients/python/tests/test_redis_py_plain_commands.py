@@ -1,0 +1,240 @@
+"""The warnings about commands that an application itself sends to the key of a lock."""
+
+import contextlib
+import enum
+import functools
+import importlib.util
+import inspect
+import itertools
+import logging
+import subprocess
+import sys
+import unittest
+from collections.abc import Iterator
+from typing import Any, Callable
+from unittest.mock import patch
+
+from awaited import awaited
+from redis_servers import Deployment, redis
+
+from redlockd import redis_py
+from redlockd.redis_py import plain_commands
+from redlockd.testing import FakeService
+
+log = logging.getLogger("redlockd")
+
+
+class WarningCase(unittest.TestCase):
+    is_cluster = False
+    deployment: Any
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.deployment = Deployment(is_cluster=cls.is_cluster)
+        cls.addClassCleanup(cls.deployment.close)
+
+    def setUp(self) -> None:
+        self.stack = contextlib.ExitStack()
+        self.addCleanup(self.stack.close)
+        self.redis = self.deployment.redis
+        self.locks = self.stack.enter_context(FakeService().client())
+
+    @contextlib.contextmanager
+    def installed(self, stage: str = "both") -> Iterator[list[str]]:
+        """Installs the drop-in for a block, and yields the list of its warnings."""
+        warnings: list[str] = []
+        with patch.object(log, "warning", lambda message, *arguments: warnings.append(message % arguments)):
+            redis_py.install(stage=stage, namespace="shop", client=self.locks)
+            try:
+                yield warnings
+            finally:
+                redis_py.uninstall()
+
+    def use_lock(self, name: object, client: Any = None) -> None:
+        with (client or self.redis).lock(name, timeout=60):
+            pass
+
+
+class OneRedis(WarningCase):
+    def clients(self) -> list[Any]:
+        return [self.redis, self.stack.enter_context(awaited(self.deployment.connect))]
+
+    def test_each_command_is_reported_once_and_keeps_its_result(self) -> None:
+        calls: list[tuple[str, Callable[[Any], object]]] = [
+            ("GET", lambda client: client.get("job")),
+            ("EXISTS", lambda client: client.exists("other", b"job")),
+            ("PTTL", lambda client: client.pttl(b"job")),
+            ("EXPIRE", lambda client: client.expire("job", 60)),
+            ("MSET", lambda client: client.mset({"{job}a": 1, "job": 2})),
+            ("EVAL", lambda client: client.eval("return 7", 2, "{job}a", "job")),
+            ("STRLEN", lambda client: client.execute_command("strlen", "job")),
+            ("DEL", lambda client: client.delete("{job}a", "job", "other")),
+        ]
+        for client, stage in itertools.product(self.clients(), ("redis", "both")):
+            expected = [call(client) for _, call in calls * 2]
+            with self.installed(stage) as warnings:
+                self.use_lock("job", client)
+                self.assertEqual([call(client) for _, call in calls * 2], expected)
+            self.assertEqual([each.split()[:3] for each in warnings], [["lock", "'job':", name] for name, _ in calls])
+
+    def test_pipelines_are_checked(self) -> None:
+        for client, command in itertools.product(self.clients(), ("get", "delete", "unlink")):
+            for is_transaction in (False,) if self.is_cluster else (False, True):
+                with self.subTest(command), self.installed() as warnings:
+                    self.use_lock("job", client)
+                    pipeline = client.pipeline(transaction=is_transaction)
+                    getattr(pipeline, command)("job")
+                    self.assertEqual(pipeline.execute(), [None if command == "get" else 0])
+                    self.assertEqual(len(warnings), 1)
+
+    def test_the_calls_of_a_lock_cause_no_warning(self) -> None:
+        for client, stage, timeout in itertools.product(self.clients(), ("redis", "both"), (60, None)):
+            with self.installed(stage) as warnings:
+                self.redis.script_flush()
+                lock, rival = (client.lock("job", timeout) for _ in range(2))
+                with lock:
+                    self.assertTrue(lock.owned() and rival.locked())
+                    self.assertFalse(rival.acquire(blocking=False))
+                    if timeout:
+                        self.assertTrue(lock.extend(1) and lock.reacquire())
+                for release in (lock.release, rival.force_release, functools.partial(rival.do_release, "token")):
+                    self.assertTrue(lock.acquire(token="token"))
+                    release()
+                self.assertEqual(warnings, [])
+
+                client.get("job")
+                self.assertEqual(len(warnings), 1)
+
+
+class RedisCluster(OneRedis):
+    is_cluster = True
+
+
+class Rules(WarningCase):
+    def test_a_warning_has_the_place_and_the_remedy_but_no_value(self) -> None:
+        with self.installed() as warnings:
+            lock = self.redis.lock("job", timeout=60)
+            lock.acquire(token="secret")
+            self.redis.set("job", "secret", xx=True)
+            self.redis.delete("secret", "job")
+            lock.force_release()
+        self.assertRegex(warnings[1], r"DEL at \S*test_redis_py_plain_commands.py:\d+ .*force_release")
+        self.assertNotIn("secret", str(warnings))
+
+    def test_all_forms_of_a_name_match(self) -> None:
+        class Name(str, enum.Enum):
+            JOB = "jöb"
+
+        for forms in (["jöb", "jöb".encode(), Name.JOB], [7, "7", b"7"], [b"\xff", memoryview(b"\xff")]):
+            for name, key in itertools.product(forms, repeat=2):
+                with self.subTest(name=name, key=key), self.installed("redis") as warnings:
+                    self.use_lock(name)
+                    self.redis.exists(key)
+                    self.assertEqual(len(warnings), 1)
+
+    def test_other_keys_values_and_databases_do_not_match(self) -> None:
+        with self.installed() as warnings, self.deployment.connect(db=3) as other:
+            self.use_lock("job")
+            other.get("job")
+            self.redis.set("job:data", "job")
+            self.redis.mset({"a": "job"})
+            self.redis.eval("return 1", 1, "a", "job")
+            self.redis.publish("job", "done")
+        self.assertEqual(warnings, [])
+
+    def test_a_refused_acquire_also_makes_a_key_watched(self) -> None:
+        self.redis.set("taken", "rival")
+        with self.installed() as warnings:
+            self.assertFalse(self.redis.lock("taken").acquire(blocking=False))
+            self.redis.delete("taken")
+        self.assertEqual(len(warnings), 1)
+
+    def test_a_subclass_may_delete_its_key_during_a_release(self) -> None:
+        class Deleting(redis.lock.Lock):  # type: ignore[misc]
+            def do_release(self, token: bytes) -> None:
+                self.redis.delete(self.name)
+
+        with self.installed() as warnings, Deleting(self.redis, "job"):
+            pass
+        self.assertEqual(warnings, [])
+
+    def test_only_the_most_recently_used_keys_are_watched(self) -> None:
+        with patch.object(plain_commands, "MAX_WATCHED_KEYS", 2), self.installed() as warnings:
+            for name in ("reused", "old", "reused", "new"):
+                self.use_lock(name)
+            self.redis.get("old")
+            self.assertEqual(warnings, [])
+            self.redis.get("reused")
+            self.assertEqual(len(warnings), 1)
+
+    def test_invalid_arguments_and_a_broken_log_change_no_outcome(self) -> None:
+        with self.installed():
+            self.use_lock("job")
+            self.assertRaises(redis.DataError, self.redis.get, None)
+            for arguments in (["EVAL"], ["EVAL", "return 1", "many", "job"], ["GET"]):
+                self.assertRaises(redis.ResponseError, self.redis.execute_command, *arguments)
+            with patch.object(log, "warning", side_effect=ValueError) as warning:
+                self.assertIsNone(self.redis.get("job"))
+            warning.assert_called_once()
+
+    def test_uninstall_and_the_last_stage_restore_the_clients(self) -> None:
+        def methods() -> list[object]:
+            return [each.execute_command for each in (redis.Redis, redis.asyncio.Redis, redis.client.Pipeline)]
+
+        originals = methods()
+        with self.installed("redis"):
+            redis_py.install(stage="both", namespace="shop", client=self.locks)
+            self.assertEqual([inspect.iscoroutinefunction(each) for each in methods()], [False, True, False])
+        self.assertEqual(methods(), originals)
+
+        with self.installed():
+            redis_py.install(stage="redlockd", namespace="shop", client=self.locks)
+            self.assertEqual(methods(), originals)
+
+    def test_uninstall_keeps_a_later_wrapper_and_ends_the_warnings(self) -> None:
+        self.addCleanup(setattr, redis.Redis, "execute_command", redis.Redis.execute_command)
+        with self.installed() as warnings:
+            self.use_lock("job")
+            inner = redis.Redis.execute_command
+            tracer = redis.Redis.execute_command = lambda *arguments, **options: inner(*arguments, **options)
+            redis_py.uninstall()
+            self.assertIs(redis.Redis.execute_command, tracer)
+            self.assertIsNone(self.redis.get("job"))
+        self.assertEqual(warnings, [])
+
+    @unittest.skipUnless(importlib.util.find_spec("celery"), "Celery is not installed")
+    def test_the_broker_client_of_celery_is_checked_with_its_prefix(self) -> None:
+        self.run_program("""
+from kombu.transport.redis import Mutex, PrefixedStrictRedis
+client = PrefixedStrictRedis.from_url(url)
+client.global_keyprefix = "site:"
+with Mutex(client, "mutex", 60), client.lock("job", timeout=60):
+    pass
+client.delete("mutex")
+redis.from_url(url).delete("job")
+print("end of the quiet part", file=sys.stderr)
+client.delete("job")
+""")
+
+    @unittest.skipUnless(importlib.util.find_spec("django_redis"), "django-redis is not installed")
+    def test_django_redis_is_reported_only_if_it_touches_a_lock(self) -> None:
+        self.run_program("""
+from django.conf import settings
+from django.core.cache import cache
+settings.configure(CACHES={"default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": url}})
+with cache.lock("job", timeout=60) as lock:
+    assert lock.extend(1) and cache.lock("job").locked()
+    cache.set_many({"a": 1, "job:data": "job"})
+    cache.get_or_set("b", 2), cache.get_many(["a", "b"]), cache.incr("a"), cache.touch("a"), cache.ttl("a")
+    cache.has_key("a"), cache.keys("*"), cache.delete("a"), cache.delete_pattern("job:*")
+print("end of the quiet part", file=sys.stderr)
+cache.delete("job")
+""")
+
+    def run_program(self, program: str) -> None:
+        """Checks that only the program's last line causes a warning."""
+        prelude = "import sys, redis, redlockd.redis_py; redlockd.redis_py.install(); url = sys.argv[1]"
+        for stage in ("redis", "both"):
+            command = [sys.executable, "-c", prelude + program, f"redis://127.0.0.1:{self.deployment.port}/0"]
+            run = subprocess.run(command, env=self.deployment.environment(stage), capture_output=True, text=True)
+            self.assertRegex(run.stderr, r"\Aend of the quiet part\nlock '\S+:job': DEL at .*\n\Z")
