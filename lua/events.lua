@@ -33,11 +33,13 @@ end
 
 function publish_event(event, key, value, ms)
   if listeners() == 0 then return end
+  -- A revoked value starts with the ID under which watchers know its lease.
+  local id = string.find(value, '^0000000000000000%.0%.0%.', 17) and string.sub(value, 1, 16) or lease_id(value)
   local label = string.match(value, ';(.*)$') or ''
   -- `node/wire/database_events.rs` replaces this number.
   local database = 0
   local ttl = '+' .. string.rep('0', database) .. ms
-  try('PUBLISH', 'redlockd:watch:' .. channel(key), table.concat({event, lease_id(value), ttl, label, key}, '\n'))
+  try('PUBLISH', 'redlockd:watch:' .. channel(key), table.concat({event, id, ttl, label, key}, '\n'))
 end
 
 local function wake_channel(key)

@@ -7,7 +7,8 @@
 --
 -- Renewals no longer find the lease. The lock becomes free when the lease expires or its holder
 -- releases it. Another version gets its own revoked form, so that its holder can release it.
--- A minimum hold keeps its form, so that a repeated release cannot end it.
+-- A minimum hold keeps its form, so that a repeated release cannot end it. Watchers get no event,
+-- because the lock keeps its holder.
 --
 -- This is a script because another holder could take the key between a GET and a SET. Safe to
 -- repeat.
@@ -22,12 +23,9 @@ operations.U = function(key, value, old)
   if copy ~= old then value = revoked_form(copy) end
   if stored then
     call('SET', key, value, 'KEEPTTL')
-    publish_event('handed_over', key, value, left)
   else
     put_member(key, value, left)
     call('ZREM', key, copy)
-    publish_event('left', key, copy, 0)
-    publish_event('joined', key, value, left)
   end
   return {left}
 end

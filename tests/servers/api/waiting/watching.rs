@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use redlockd::proto::watch_request::Scope;
-use redlockd::proto::{AcquireRequest, WatchEventKind as Kind, WatchRequest, WatchResponse};
+use redlockd::proto::{
+    AcquireRequest, LockMode, WatchEventKind as Kind, WatchRequest, WatchResponse,
+};
 use tonic::{Code, Streaming};
 
 use crate::support::*;
@@ -69,6 +71,40 @@ impl WatchStream {
 
 fn name(name: &str) -> Option<Scope> {
     Some(Scope::Name(name.to_owned()))
+}
+
+#[tokio::test]
+async fn a_revoked_lease_has_no_event_until_it_ends() {
+    let fixture = WatchFixture::start().await;
+    let mut events = fixture.watch(name("orders/42")).await;
+    let mut client = fixture.acting_proxy.client().await;
+    let revoke = |flags: &[&str]| {
+        let words = [&["revoke", "orders/42", "--reason", "stuck"], flags].concat();
+        let output = run(&fixture.acting_proxy, &words);
+        assert_eq!(output.code, 0, "{}", output.stderr);
+    };
+
+    for mode in [LockMode::Exclusive, LockMode::Shared] {
+        for is_ended_by_holder in [true, false] {
+            let request = AcquireRequest {
+                ttl: seconds(LONG_TTL_SECONDS),
+                wait: seconds(60),
+                mode: mode.into(),
+                ..request_for("orders/42")
+            };
+            let lock_id = granted(&mut client, request).await.lock_id;
+            events.expect_event(Kind::Granted, "orders/42").await;
+
+            revoke(&[]);
+            if is_ended_by_holder {
+                fixture.release(&lock_id).await;
+            } else {
+                revoke(&["--now"]);
+            }
+            events.expect_event(Kind::Released, "orders/42").await;
+            fixture.cluster.wait_for_no_keys().await;
+        }
+    }
 }
 
 #[tokio::test]
