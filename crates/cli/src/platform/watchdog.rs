@@ -1,6 +1,6 @@
 //! Kills a child process, or its process group, when this process dies.
 
-use std::io::{self, Cursor, PipeWriter, Write};
+use std::io::{self, Cursor, PipeReader, PipeWriter, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -26,6 +26,8 @@ pub(super) enum KillScope {
 pub struct Watchdog {
     shell: Child,
     _pipe: Arc<PipeWriter>,
+    /// A second reader, so that the child does not die of SIGPIPE if the shell has exited.
+    _input: PipeReader,
 }
 
 impl Watchdog {
@@ -35,7 +37,7 @@ impl Watchdog {
         let shell = Command::new("/bin/sh")
             .args(["-c", SCRIPT])
             .env_clear()
-            .stdin(input)
+            .stdin(input.try_clone()?)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             // Ctrl-C, Ctrl-Z and `kill -9 %1` signal the whole group of this process.
@@ -55,7 +57,7 @@ impl Watchdog {
         unsafe {
             command.pre_exec(register);
         }
-        Ok(Self { shell, _pipe: pipe })
+        Ok(Self { shell, _pipe: pipe, _input: input })
     }
 }
 
@@ -104,6 +106,16 @@ mod tests {
 
             assert_eq!(child.wait().unwrap().signal(), Some(9), "{scope:?}");
         }
+    }
+
+    #[test]
+    fn the_child_starts_although_the_shell_has_exited() {
+        let mut command = Command::new("true");
+        let mut watchdog = Watchdog::attach(&mut command, KillScope::Process).unwrap();
+        watchdog.shell.kill().unwrap();
+        watchdog.shell.wait().unwrap();
+
+        assert!(command.status().unwrap().success());
     }
 
     #[test]
