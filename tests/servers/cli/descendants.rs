@@ -105,19 +105,51 @@ async fn a_hidden_inherited_child_is_not_terminated() {
     assert_succeeded(&output);
 }
 
+/// Returns a setup that starts `run` in a PID namespace without its own `/proc`, from a shell that
+/// executes `caller`. The first process of that namespace reaps no orphans.
+fn with_foreign_proc(caller: &str) -> String {
+    // The inner PIDs must differ from the outer ones.
+    format!(
+        r#"echo 1000 > /proc/sys/kernel/ns_last_pid
+        set -- unshare -pf timeout 600 bash -c 'for _ in {{1..9}}; do (:); done; {caller}' x "$@""#
+    )
+}
+
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
-async fn the_group_is_terminated_although_proc_belongs_to_another_namespace() {
-    // The inner namespace gets no `/proc` of its own. Its PIDs must differ from the outer ones.
-    let setup = r#"
-        echo 1000 > /proc/sys/kernel/ns_last_pid
-        set -- unshare -pf bash -o pipefail -c 'for _ in {1..9}; do (:); done; "$@" | cat' x "$@""#;
-    let Some(output) = run_in_namespaces(setup, "(sleep 30; echo survived) &").await else {
-        return;
-    };
+async fn the_group_is_terminated_and_reaped_although_proc_belongs_to_another_namespace() {
+    let setup = with_foreign_proc(r#"pid=$("$@") && ! kill -0 $pid 2> /dev/null"#);
 
-    assert_succeeded(&output);
-    assert_eq!(output.stdout, "");
+    for prelude in ["", "trap '' TERM;"] {
+        let script = format!("{prelude} sleep 600 > /dev/null 2>&1 & echo $!");
+        let Some(output) = run_in_namespaces(&setup, &script).await else { return };
+
+        assert_succeeded(&output);
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
+async fn a_process_of_unknown_state_can_handle_a_stop_signal() {
+    let script = r#"
+        trap 'sleep 0.05; echo tidied' TSTP
+        read -r shell _ _ run _ < /proc/self/stat
+        mount -t tmpfs none /proc/$shell
+        setsid sh -c "
+            kill -TSTP $REDLOCK_RUN
+            until grep -q '^State:.T' /proc/$run/status; do sleep 0.01; done
+            echo suspended
+            kill -CONT $REDLOCK_RUN" &
+        until wait; do :; done
+    "#;
+
+    // Without a terminal, `run` suspends itself even if no shell could resume it.
+    let hidden = r#"set -- setsid -w "$@""#.to_owned();
+    for setup in [hidden, with_foreign_proc(r#"setsid -w "$@""#)] {
+        let Some(output) = run_in_namespaces(&setup, script).await else { return };
+
+        assert_eq!(output.stdout, "tidied\nsuspended\n", "{setup}: {}", output.stderr);
+    }
 }
 
 #[tokio::test]

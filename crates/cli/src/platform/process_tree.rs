@@ -32,6 +32,9 @@ enum Tracking {
     },
     /// Only the command's process group is known. Listing it is slow, so signals are sent first.
     Group { is_killed: bool },
+    /// The command's process group can be signalled but not listed, because `/proc` shows the PIDs
+    /// of another namespace. This process reaps the orphans, so no zombie keeps the group alive.
+    UnlistedGroup,
 }
 
 impl ProcessTree {
@@ -44,21 +47,25 @@ impl ProcessTree {
             Err(_) => None,
         };
 
-        let tracking = if is_portable() || !proc_shows_own_pids() {
+        let tracking = if is_portable() {
             Tracking::Group { is_killed: false }
         } else {
             // If this fails, only processes that leave the process group can escape.
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_child_subreaper(true);
 
-            Tracking::Subreaper { preexisting: own_descendants(&[]) }
+            if proc_shows_own_pids() {
+                Tracking::Subreaper { preexisting: own_descendants(&[]) }
+            } else {
+                Tracking::UnlistedGroup
+            }
         };
 
         let child = command.process_group(0).spawn()?;
         Ok(Self { leader: Pid::from_raw(child.id().cast_signed()), tracking, _watchdog: watchdog })
     }
 
-    /// Returns the running processes.
+    /// Returns the running processes that can be listed.
     pub(crate) fn members(&self) -> Vec<ProcessInfo> {
         match &self.tracking {
             Tracking::Subreaper { preexisting } => {
@@ -66,6 +73,7 @@ impl ProcessTree {
                 own_descendants(&Vec::from_iter(excluded.map(|process| process.pid)))
             }
             Tracking::Group { .. } => group_members(self.leader),
+            Tracking::UnlistedGroup => Vec::new(),
         }
     }
 
@@ -80,8 +88,10 @@ impl ProcessTree {
     pub(crate) fn has_leftovers(&self, has_children: bool) -> bool {
         match self.tracking {
             Tracking::Subreaper { .. } => has_children && !self.members().is_empty(),
-            // This also counts zombies until init reaps them, but cannot delay SIGKILL.
-            Tracking::Group { is_killed: false } => killpg(self.leader, None) != Err(Errno::ESRCH),
+            // This also counts zombies until they are reaped, but cannot delay SIGKILL.
+            Tracking::Group { is_killed: false } | Tracking::UnlistedGroup => {
+                killpg(self.leader, None) != Err(Errno::ESRCH)
+            }
             Tracking::Group { is_killed: true } => !self.members().is_empty(),
         }
     }
@@ -94,7 +104,7 @@ impl ProcessTree {
         // A stopped process needs SIGCONT to handle the signal.
         let signals = [signal, Signal::SIGCONT];
 
-        if let Tracking::Group { .. } = self.tracking {
+        if let Tracking::Group { .. } | Tracking::UnlistedGroup = self.tracking {
             let [result, _] = signals.map(|signal| killpg(self.leader, signal));
             return if result == Err(Errno::EPERM) {
                 self.forbidden_in_group()
@@ -113,19 +123,26 @@ impl ProcessTree {
     ///
     /// Editors and password prompts handle such a signal: they restore the terminal, and then stop
     /// themselves. If that were interrupted, they would stop after the group has been resumed.
+    /// A process whose state is unknown therefore gets the whole `timeout`.
     pub(crate) fn finish_stopping(&self, timeout: Duration) {
         let deadline = clock::now() + timeout;
-        let has_stopped = || self.members_in_group().iter().all(|process| process.is_stopped);
-        while clock::now() < deadline && !has_stopped() {
+        while clock::now() < deadline && !self.is_known_to_be_stopped() {
             std::thread::sleep(STOP_POLL_INTERVAL);
         }
         let _ = killpg(self.leader, Signal::SIGSTOP);
+    }
+
+    fn is_known_to_be_stopped(&self) -> bool {
+        !matches!(self.tracking, Tracking::UnlistedGroup)
+            && self.members_in_group().iter().all(|process| process.is_stopped)
     }
 
     /// Sends SIGKILL to all processes. Returns those that the current user may not signal.
     pub(crate) fn kill(&mut self) -> Vec<ProcessInfo> {
         if let Tracking::Group { is_killed } = &mut self.tracking {
             *is_killed = true;
+        }
+        if let Tracking::Group { .. } | Tracking::UnlistedGroup = self.tracking {
             let _ = killpg(self.leader, Signal::SIGKILL);
             return self.forbidden_in_group();
         }

@@ -25,7 +25,7 @@ pub(crate) struct ProcessInfo {
     pub group: Pid,
     /// Executable name (the `comm` field).
     pub program: String,
-    /// Also true if the state is unknown, because waiting for a stop could then only time out.
+    /// False if the state is unknown.
     pub is_stopped: bool,
     /// The start time in clock ticks since boot, or `None` if it is unknown.
     started: Option<u64>,
@@ -82,7 +82,7 @@ impl ProcessInfo {
     fn hidden(pid: Pid, parent: Pid) -> Option<Self> {
         let group = getpgid(Some(pid)).ok()?;
         let program = "a hidden program".to_owned();
-        Some(Self { pid, parent, group, program, is_stopped: true, started: None })
+        Some(Self { pid, parent, group, program, is_stopped: false, started: None })
     }
 
     /// Returns whether the start time proves that no other process has received this one's PID.
