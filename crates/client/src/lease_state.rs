@@ -184,7 +184,9 @@ impl LeaseState {
     }
 
     fn expiry_error(&self, state: &LeaseStatus) -> Lost {
-        if self.ends_at_max_hold(state, self.grant_delay) {
+        // A proxy also warns of a lease that nears its limit. Only the text identifies that cause.
+        let is_limited = state.risk.as_ref().is_some_and(|risk| risk.ends_with("(max_hold)"));
+        if is_limited || self.ends_at_max_hold(state, self.grant_delay) {
             return Lost {
                 reason: LossReason::MaxHold,
                 detail: "the lease reached its maximum hold time (max_hold)".to_owned(),

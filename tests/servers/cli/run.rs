@@ -398,7 +398,9 @@ async fn a_lease_that_an_outage_ends_recommends_a_longer_ttl() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let script = format!("kill -KILL {}; exec sleep 600", deployment.proxy.process.id());
 
-    let output = run_job(&deployment.proxy, &["--ttl", "4s"], &["sh", "-c", &script]);
+    // The lease ends less than one TTL before the limit, which is not the cause.
+    let flags = ["--ttl", "6s", "--max-hold", "9s"];
+    let output = run_job(&deployment.proxy, &flags, &["sh", "-c", &script]);
 
     assert_failed(&output, TEMPORARY, &["the command was terminated", "raise --ttl"]);
 }

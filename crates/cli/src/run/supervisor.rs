@@ -56,8 +56,6 @@ pub(super) struct SupervisedCommand {
     killed_by_terminal: Option<Signal>,
     terminal: Terminal,
     terminal_signals: Signals,
-    /// The time from which a hold limit, and no longer the TTL, decides when the lease ends.
-    limited_from: Option<Instant>,
     /// Whether the user has already been warned that `redlockd run` lacks permission to signal some
     /// child processes.
     has_warned: bool,
@@ -88,7 +86,6 @@ impl SupervisedCommand {
             internal_error("failed to spawn a child process for the command", &error)
         })?;
 
-        let renewable_for = args.hold_limit().map(|limit| limit.saturating_sub(args.ttl));
         Ok(Self {
             name: lease.name().to_owned(),
             tree,
@@ -96,7 +93,6 @@ impl SupervisedCommand {
             killed_by_terminal: None,
             terminal,
             terminal_signals,
-            limited_from: renewable_for.and_then(|time| clock::now().checked_add(time)),
             has_warned: false,
         })
     }
@@ -228,8 +224,7 @@ impl SupervisedCommand {
             } else {
                 "the command was terminated"
             };
-            let is_limited = self.limited_from.is_some_and(|from| from <= clock::now());
-            let remedy = if lost.reason == LossReason::NotRenewed && !is_limited {
+            let remedy = if lost.reason == LossReason::NotRenewed {
                 "; raise --ttl to outlast a longer outage or pause"
             } else {
                 ""
