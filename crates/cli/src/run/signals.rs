@@ -10,7 +10,7 @@ use nix::unistd::{Pid, getpid};
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
 use super::killed_by;
-use super::terminal::{Terminal, is_interactive};
+use super::terminal::{self, is_interactive};
 use crate::{ExitCode, platform};
 
 /// The target of `kill` for the process group of `run`, which includes a calling script.
@@ -51,8 +51,9 @@ impl Signals {
     ///
     /// In the foreground, that includes ignored ones, as in bash's `$(..)`. A command that inherited
     /// an ignored SIGTTIN would get a read error instead of waiting for the terminal.
-    pub(super) fn listen_to_terminal(terminal: &Terminal) -> io::Result<Self> {
-        let is_needed = |kind: &Signal| terminal.is_foreground() || !platform::is_ignored(*kind);
+    pub(super) fn listen_to_terminal() -> io::Result<Self> {
+        let is_foreground = terminal::is_foreground();
+        let is_needed = |kind: &Signal| is_foreground || !platform::is_ignored(*kind);
         Self::listen_to(TERMINAL_SIGNALS.into_iter().filter(is_needed))
     }
 
@@ -146,6 +147,6 @@ impl Signals {
 pub(super) fn suspend_ourselves() {
     // The kernel discards SIGTSTP if no shell could resume the process, as under `ssh -t`. Without
     // a terminal, the request came from a program, which can resume it.
-    let signal = if Terminal::open().is_connected() { Signal::SIGTSTP } else { Signal::SIGSTOP };
+    let signal = if terminal::is_connected() { Signal::SIGTSTP } else { Signal::SIGSTOP };
     platform::send_unhandled(getpid(), signal);
 }

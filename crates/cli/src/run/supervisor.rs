@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::nested_invocation::{enclosing_lock_ids, mode};
 use super::signals::{OWN_GROUP, Signals, TERMINATION_SIGNALS, suspend_ourselves};
-use super::terminal::{Terminal, has_job_control};
+use super::terminal::{self, Terminal, has_job_control};
 use super::{RunArgs, TerminationPolicy, internal_error, killed_by, until};
 use crate::output;
 use crate::platform::{self, ProcessInfo, ProcessTree};
@@ -76,8 +76,8 @@ impl SupervisedCommand {
             .args(&args.command);
         set_environment(&mut command, args, lease, period);
 
-        let mut terminal = Terminal::open();
-        let terminal_signals = Signals::listen_to_terminal(&terminal)
+        let mut terminal = Terminal::default();
+        let terminal_signals = Signals::listen_to_terminal()
             .map_err(|error| internal_error("cannot install signal handlers", &error))?;
         if Terminal::hands_over_early() {
             terminal.hand_over_at_spawn(&mut command);
@@ -85,6 +85,7 @@ impl SupervisedCommand {
         let tree = ProcessTree::spawn(&mut command).map_err(|error| {
             internal_error("failed to spawn a child process for the command", &error)
         })?;
+        terminal.set_command(tree.leader);
 
         Ok(Self {
             name: lease.name().to_owned(),
@@ -216,6 +217,8 @@ impl SupervisedCommand {
         let has_leftovers = why.is_none() && self.reap(lease)?;
         let leftovers = if has_leftovers { self.tree.members() } else { Vec::new() };
         let left = self.terminate_remaining(lease, policy, kill_at, &mut changes).await?;
+        // The last process may still be a zombie, whose group keeps the terminal.
+        self.reap(lease)?;
 
         // Report only now: a blocked stderr could otherwise let the command outlive its lease.
         if let Some(lost) = why {
@@ -334,7 +337,7 @@ impl SupervisedCommand {
                 // Ctrl-Z has reached only the command, but the shell waits for the caller to stop.
                 Ok(WaitStatus::Stopped(pid, _))
                     if pid == self.tree.leader
-                        && self.terminal.is_handed_over()
+                        && self.terminal.is_with_command()
                         && lease.is_valid() =>
                 {
                     self.finish_stopping(lease);
@@ -370,7 +373,7 @@ impl SupervisedCommand {
     fn wait_for_terminal(&mut self, lease: &Lease, why: Signal) {
         self.finish_stopping(lease);
 
-        if !self.terminal.is_foreground() {
+        if !terminal::is_foreground() {
             if !has_job_control() {
                 self.kill();
 
@@ -386,7 +389,7 @@ impl SupervisedCommand {
             platform::send_unhandled(OWN_GROUP, why);
         }
 
-        self.terminal.hand_over(self.tree.leader);
+        self.terminal.hand_over();
         self.resume(lease);
     }
 
@@ -407,7 +410,7 @@ impl SupervisedCommand {
         stop_run();
 
         if Terminal::hands_over_early() {
-            self.terminal.hand_over(self.tree.leader);
+            self.terminal.hand_over();
         }
     }
 
@@ -418,7 +421,7 @@ impl SupervisedCommand {
         self.terminal.leave_to_shell();
 
         // The shell may have resumed the group meanwhile.
-        if should_stop && !self.terminal.is_foreground() {
+        if should_stop && !terminal::is_foreground() {
             platform::send_unhandled(getpid(), why);
         }
         self.resume(lease);

@@ -8,8 +8,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use nix::errno::Errno;
 use nix::libc::O_NONBLOCK;
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp, getppid, getsid, tcgetpgrp, tcsetpgrp};
 
 use crate::platform::parent_of;
@@ -18,40 +19,27 @@ use crate::platform::parent_of;
 ///
 /// The command has its own process group, so it can read from the terminal only while that group is
 /// in the foreground. The terminal's signals then reach neither `run` nor its caller.
+#[derive(Default)]
 pub(super) struct Terminal {
-    /// `None` if this process has no controlling terminal.
-    device: Option<OwnedFd>,
+    /// The command's process group, or `None` until the command has started.
+    command: Option<Pid>,
+    /// Whether `run` has given the terminal away. A shell may have taken it since.
     is_handed_over: bool,
 }
 
 impl Terminal {
-    pub(super) fn open() -> Self {
-        // Without the flag, opening a serial line can wait for its carrier.
-        let device = match File::options().read(true).custom_flags(O_NONBLOCK).open("/dev/tty") {
-            Ok(file) => Some(file.into()),
-            // A chroot may lack that file.
-            Err(_) if tcgetpgrp(stdin()).is_ok() => stdin().as_fd().try_clone_to_owned().ok(),
-            Err(_) => None,
-        };
-        Self { device, is_handed_over: false }
+    pub(super) fn set_command(&mut self, group: Pid) {
+        self.command = Some(group);
     }
 
-    fn foreground(&self) -> Option<Pid> {
-        tcgetpgrp(self.device.as_ref()?).ok()
-    }
-
-    /// Returns whether there is a terminal, and it has not hung up.
-    pub(super) fn is_connected(&self) -> bool {
-        self.foreground().is_some()
-    }
-
-    /// Returns whether the process group of `run` is in the foreground.
-    pub(super) fn is_foreground(&self) -> bool {
-        self.foreground() == Some(getpgrp())
-    }
-
-    pub(super) fn is_handed_over(&self) -> bool {
+    /// Returns whether the terminal is handed over, and no other living group has taken it since.
+    ///
+    /// The user's shell takes it when the script that has started `run` exits. An empty group
+    /// remains in the foreground if the command has passed the terminal to a child that has ended.
+    pub(super) fn is_with_command(&self) -> bool {
+        let is_empty = |group| killpg(group, None) == Err(Errno::ESRCH);
         self.is_handed_over
+            && foreground().is_some_and(|group| Some(group) == self.command || is_empty(group))
     }
 
     /// Returns whether the command gets the terminal before it tries to use it.
@@ -75,19 +63,23 @@ impl Terminal {
         self.is_handed_over = true;
     }
 
-    /// Moves `group` into the foreground, unless `run` is in the background.
-    pub(super) fn hand_over(&mut self, group: Pid) {
-        if let Some(device) = &self.device
-            && self.is_foreground()
+    /// Moves the command into the foreground, unless `run` is in the background.
+    pub(super) fn hand_over(&mut self) {
+        if let Some(group) = self.command
+            && let Some(device) = open_device()
+            && is_foreground()
         {
             set_foreground(device, group);
             self.is_handed_over = true;
         }
     }
 
+    /// Moves `run` into the foreground, if the command still has the terminal.
+    ///
+    /// Otherwise a later call can succeed, once the group in the foreground has ended.
     pub(super) fn take_back(&mut self) {
-        if let Some(device) = &self.device
-            && self.is_handed_over
+        if self.is_with_command()
+            && let Some(device) = open_device()
         {
             set_foreground(device, getpgrp());
             self.is_handed_over = false;
@@ -102,8 +94,8 @@ impl Terminal {
     /// Returns whether the terminal may have sent `signal` to the command in place of `run`.
     pub(super) fn may_have_sent(&self, signal: Signal) -> bool {
         match signal {
-            Signal::SIGINT | Signal::SIGQUIT => self.is_handed_over,
-            Signal::SIGHUP => self.is_handed_over && !self.is_connected(),
+            Signal::SIGINT | Signal::SIGQUIT => self.is_with_command(),
+            Signal::SIGHUP => self.is_handed_over && !is_connected(),
             _ => false,
         }
     }
@@ -113,6 +105,34 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         self.take_back();
     }
+}
+
+/// Opens the controlling terminal, or returns `None` if this process has none.
+///
+/// Close it after each use. A program that reads the terminal's output until its end would
+/// otherwise wait for a detached job.
+fn open_device() -> Option<OwnedFd> {
+    // Without the flag, opening a serial line can wait for its carrier.
+    match File::options().read(true).custom_flags(O_NONBLOCK).open("/dev/tty") {
+        Ok(file) => Some(file.into()),
+        // A chroot may lack that file.
+        Err(_) if tcgetpgrp(stdin()).is_ok() => stdin().as_fd().try_clone_to_owned().ok(),
+        Err(_) => None,
+    }
+}
+
+fn foreground() -> Option<Pid> {
+    tcgetpgrp(open_device()?).ok()
+}
+
+/// Returns whether there is a terminal, and it has not hung up.
+pub(super) fn is_connected() -> bool {
+    foreground().is_some()
+}
+
+/// Returns whether the process group of `run` is in the foreground.
+pub(super) fn is_foreground() -> bool {
+    foreground() == Some(getpgrp())
 }
 
 fn set_foreground(device: impl AsFd, group: Pid) {

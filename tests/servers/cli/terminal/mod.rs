@@ -179,6 +179,23 @@ async fn foreground_command_reads_the_terminal_with_redirected_output() {
 }
 
 #[tokio::test]
+#[cfg(target_os = "linux")]
+async fn the_caller_gets_the_terminal_back_from_a_group_that_the_command_has_left_behind() {
+    if redlockd_cli::platform::is_portable() {
+        return;
+    }
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let run = format!("{PROGRAM} run --server {} --ttl 4m job --", deployment.proxy.url());
+    let mut session = session::Session::start([("LOCK", run)]).await;
+    session.write("job", "set -m; sh -c 'kill -9 $PPID; exec sleep 600'; true");
+    session.write("script", "$LOCK sh job; read -r answer; echo got $answer");
+
+    for step in ["type sh script", "see left running", "type yes", "see got yes"] {
+        session.perform(step).await;
+    }
+}
+
+#[tokio::test]
 async fn a_long_wait_names_the_holder_on_a_terminal() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let hold =

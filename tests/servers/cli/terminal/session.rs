@@ -1,7 +1,7 @@
 //! An interactive bash on a pseudo-terminal, and what a user can do there.
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -83,6 +83,7 @@ impl Session {
             "stopped" => self.wait_for_state('T').await,
             "blocked" => self.wait(step, |it| it.job().any(|it| it.state == 'T')).await,
             "ended" => self.wait(step, |it| it.job().next().is_none()).await,
+            "closed" => self.wait(step, Self::is_closed).await,
             "type" => self.press(&format!("{text}\n")),
             "fg" | "bg" => {
                 self.press(&format!("{verb}\n"));
@@ -108,6 +109,13 @@ impl Session {
             }
             _ => panic!("unknown step {event}"),
         }
+    }
+
+    /// Returns whether the output has ended, because no process has the terminal open.
+    fn is_closed(&self) -> bool {
+        let mut terminal = self.terminal.as_ref().unwrap();
+        let result = terminal.read_to_end(&mut Vec::new());
+        !result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 
     fn press(&mut self, keys: &str) {
