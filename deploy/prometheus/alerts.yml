@@ -418,8 +418,8 @@ groups:
             run curl 'http://{{ $labels.instance }}/readyz?verbose'. If the proxy is ready, run
             `redlockd acquire` through it. The error lists the reply of each node.
 
-      # A waiter that gives up can abandon its last attempt, so each raises the threshold. It stops
-      # at half of the attempts, because such a waiter has first completed another one.
+      # A waiter that gives up can abandon its last attempt, so each raises the threshold, up to 95%.
+      # In a long queue, far more waiters give up than make an attempt, and any share is normal.
       - alert: RedlockAttemptsAbandoned
         expr: >-
           sum without (outcome, exported_outcome) (rate(redlock_attempts_total{outcome="abandoned"}[2m])
@@ -430,7 +430,9 @@ groups:
           or rate(redlock_attempts_total{exported_outcome="abandoned"}[2m]))
           / sum without (outcome, exported_outcome) (rate(redlock_attempts_total[2m]))
           <= 0.05 + clamp_max(sum without (outcome) (rate(redlock_waits_given_up_total[2m]))
-          / sum without (outcome, exported_outcome) (rate(redlock_attempts_total[2m])), 0.45)
+          / sum without (outcome, exported_outcome) (rate(redlock_attempts_total[2m])), 0.9)
+          unless sum without (outcome) (rate(redlock_waits_given_up_total[2m]))
+          > 2 * sum without (outcome, exported_outcome) (rate(redlock_attempts_total[2m]))
           unless sum without (outcome, exported_outcome) (rate(redlock_attempts_total{outcome="abandoned"}[1m])
           or rate(redlock_attempts_total{exported_outcome="abandoned"}[1m]))
           / sum without (outcome, exported_outcome) (rate(redlock_attempts_total[1m]))

@@ -1015,13 +1015,17 @@ tests:
       - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="granted"}'
         values: '0+96x10'
       - series: 'redlock_attempts_total{job="redlockd",instance="p2:9464",outcome="abandoned"}'
-        values: '0+45x10'
+        values: '0+70x10'
       - series: 'redlock_attempts_total{job="redlockd",instance="p2:9464",outcome="contended"}'
-        values: '0+55x10'
+        values: '0+30x10'
       - series: 'redlock_waits_given_up_total{job="redlockd",instance="p2:9464"}'
-        values: '0+45x10'
+        values: '0+70x10'
       - series: 'redlock_attempts_total{job="redlockd",instance="p3:9464",outcome="abandoned"}'
         values: '0 500x9'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p4:9464",outcome="abandoned"}'
+        values: '0+8x10'
+      - series: 'redlock_waits_given_up_total{job="redlockd",instance="p4:9464"}'
+        values: '0+120x10'
     alert_rule_test:
       - { eval_time: 6m, alertname: RedlockAttemptsAbandoned, exp_alerts: [] }
       - { eval_time: 10m, alertname: RedlockAttemptsAbandoned, exp_alerts: [] }
