@@ -325,7 +325,7 @@ fn redlockd__transport() {
 let _: fn(&redlockd::transport::Stream) -> redlockd::access::Shown = <redlockd::transport::Stream>::shown;
 }
 }
-mod commits_04e3ea4_0d6f4e7_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d {
+mod commits_04e3ea4_0d6f4e7_13c0cf9_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlockd() {
 { use redlockd::{admin as _, args as _, cli as _, client as _, config as _, coordinator as _, dev as _, engine as _, fenced as _, grpc as _, metrics as _, mutants as _, node as _, proto as _, run as _}; }
@@ -1000,7 +1000,7 @@ fn redlockd__run() {
 { use redlockd::run::{StartError as _, run as _, start as _}; }
 }
 }
-mod commits_04e3ea4_0d6f4e7_2856f8f_9f123b5_ad4384d_dbe9e5d {
+mod commits_04e3ea4_0d6f4e7_13c0cf9_2856f8f_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 implements!([T: Debug] [] redlock_client::FencedRegister<T>: Debug);
@@ -2859,7 +2859,7 @@ fn redlockd__commands__args() {
 { fn f(x: &redlockd::commands::args::AddedCommand) { match x { redlockd::commands::args::AddedCommand::Hold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Unhold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Limits { 0: _0 } => {} _ => {} } } }
 }
 }
-mod commits_0d6f4e7_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d {
+mod commits_0d6f4e7_13c0cf9_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlockd() {
 { use redlockd::{check as _}; }
@@ -3057,7 +3057,7 @@ fn redlockd__node__tls() {
 { use redlockd::node::tls::{TlsError as _, client_config as _}; }
 }
 }
-mod commits_0d6f4e7_2856f8f_9f123b5_ad4384d_dbe9e5d {
+mod commits_0d6f4e7_13c0cf9_2856f8f_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 implements!(redlock_client::DetachError: Debug + Send + Sync + std::error::Error + std::fmt::Display);
@@ -3311,7 +3311,6 @@ let _: fn(redlock_proto::WatchRequest) -> Result<redlockd::coordinator::watch::S
 { use redlockd::api::convert::{proto_mode as _}; }
 }
 fn redlockd__api__error() {
-// redlockd_engine::membership::settings::SettingsError has no public path
 implements!(redlockd::api::error::ApiError: Clone + Debug + From<redlockd::access::AccessDenied> + From<redlockd::access::authorization::AuditWriteError> + From<redlockd::admission::LimitExceeded> + From<redlockd::coordinator::NoQuorum> + From<redlockd::coordinator::attempt::AcquireFailure> + From<redlockd::session::BadField> + Send + Sync);
 implements!(redlockd::api::error::ApiErrorDetail: Clone + Debug + Eq + PartialEq + Send + Sync);
 implements!(redlockd::api::error::Code: Clone + Copy + Debug + Eq + PartialEq + Send + Sync);
@@ -3564,8 +3563,6 @@ let _: fn(&redlockd::engine::listing::NodePage, &str, &redlockd::engine::reply::
 let _: fn(redlockd::engine::listing::NodePage, Option<&str>) -> redlockd::engine::listing::NodePage = <redlockd::engine::listing::NodePage>::on_host;
 }
 fn redlockd__engine__membership() {
-let _ = <redlockd::engine::membership::Members>::complete_handoff; // redlockd_engine::membership::node_list_change::FencingCounterHandoff has no public path
-let _ = <redlockd::engine::membership::Members>::on_unused_settings; // redlockd_engine::membership::settings::SettingFlags has no public path
 let _: fn(&mut redlockd::engine::membership::Members) -> bool = <redlockd::engine::membership::Members>::take_needs_broadcast;
 let _: fn(&mut redlockd::engine::membership::Members, Vec<Arc<str>>) = <redlockd::engine::membership::Members>::pin_nodes;
 let _: fn(&mut redlockd::engine::membership::Members, bool) = <redlockd::engine::membership::Members>::on_other_groups;
@@ -3996,7 +3993,7 @@ let _: fn(&redlockd::transport::Stream) -> redlockd::access::PeerCredentials = <
 let _: fn(&redlockd::transport::Stream) -> redlockd::access::PeerCredentials = <redlockd::transport::Stream>::shown;
 }
 }
-mod commits_0d6f4e7_2856f8f_9f123b5_dbe9e5d {
+mod commits_0d6f4e7_13c0cf9_2856f8f_9f123b5_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 { fn f(x: &redlock_client::DetachError) { match x { redlock_client::DetachError::Lost { 0: _0 } => typed!(_0: redlock_client::Lost), redlock_client::DetachError::MinimumHold { 0: _0 } => typed!(_0: redlock_client::Lease), redlock_client::DetachError::Reentered { 0: _0 } => typed!(_0: redlock_client::Lease), _ => {} } } }
@@ -4214,6 +4211,16 @@ fn redlockd__text() {
 { use redlockd::text::{month_unit_warning as _}; }
 }
 }
+mod commits_0d6f4e7_2856f8f_9f123b5_ad4384d_dbe9e5d {
+use crate::*;
+fn redlockd__api__error() {
+// redlockd_engine::membership::settings::SettingsError has no public path
+}
+fn redlockd__engine__membership() {
+let _ = <redlockd::engine::membership::Members>::complete_handoff; // redlockd_engine::membership::node_list_change::FencingCounterHandoff has no public path
+let _ = <redlockd::engine::membership::Members>::on_unused_settings; // redlockd_engine::membership::settings::SettingFlags has no public path
+}
+}
 mod commits_0d6f4e7_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlockd__coordinator() {
@@ -4262,7 +4269,21 @@ fn redlock_proto() {
 { fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>), } } }
 }
 }
-mod commits_2856f8f {
+mod commits_13c0cf9 {
+use crate::*;
+fn redlockd__api__error() {
+// redlockd_engine::membership::settings::operator_changes::SettingsError has no public path
+}
+fn redlockd__engine__membership() {
+let _ = <redlockd::engine::membership::Members>::complete_handoff; // redlockd_engine::membership::node_list::counter_handoff::FencingCounterHandoff has no public path
+let _ = <redlockd::engine::membership::Members>::on_unused_settings; // redlockd_engine::membership::settings::operator_changes::SettingFlags has no public path
+}
+fn redlockd__node() {
+// redlockd_cluster::node::connect::open_error::OpenError has no public path
+// redlockd_cluster::node::operation::Operation has no public path
+}
+}
+mod commits_13c0cf9_2856f8f {
 use crate::*;
 fn redlockd__api__error() {
 // redlockd_cluster::coordinator::acquire::request::AcquireError has no public path
@@ -4287,14 +4308,11 @@ let _ = <redlockd::engine::routes::Routes>::start; // redlockd_engine::keyspace:
 fn redlockd__groups() {
 let _ = <redlockd::groups::Groups>::list_unordered; // redlockd_engine::inspection::listing_progress::ListingPosition has no public path
 }
-fn redlockd__node() {
-// redlockd_cluster::node::open_error::OpenError has no public path
-}
 fn redlockd__node__address() {
 // redlockd_cluster::node::address::ServerAddress has no public path
 }
 }
-mod commits_2856f8f_9f123b5 {
+mod commits_13c0cf9_2856f8f_9f123b5 {
 use crate::*;
 fn redlock_client__address() {
 let _: fn(&redlock_client::address::Proxy) -> Option<tonic::metadata::AsciiMetadataValue> = <redlock_client::address::Proxy>::token;
@@ -4323,9 +4341,6 @@ implements!(redlockd::config::ProxyConfig: Clone + Send + Sync + std::ops::Deref
 let _: fn(&redlockd::config::Layers) -> Result<redlockd::config::ProxyConfig, Vec<redlockd::config::ConfigError>> = <redlockd::config::ProxyConfig>::resolve;
 { use redlockd::config::{ProxyConfig as _}; }
 }
-fn redlockd__node() {
-// redlockd_cluster::node::typed_operation::Operation has no public path
-}
 fn redlockd__proto() {
 { use redlockd::proto::{RevokedHolder as _}; }
 }
@@ -4342,7 +4357,7 @@ fn redlockd__text() {
 { use redlockd::text::{shell_quote as _}; }
 }
 }
-mod commits_2856f8f_9f123b5_dbe9e5d {
+mod commits_13c0cf9_2856f8f_9f123b5_dbe9e5d {
 use crate::*;
 fn redlock_client__text() {
 let _: fn(Duration) -> String = redlock_client::text::format_duration;
@@ -4395,6 +4410,18 @@ let _: fn(f64, bool) -> redlockd::telemetry::otlp::SamplingRule = <redlockd::tel
 }
 fn redlockd__text() {
 { use redlockd::text::{format_duration as _}; }
+}
+}
+mod commits_2856f8f {
+use crate::*;
+fn redlockd__node() {
+// redlockd_cluster::node::open_error::OpenError has no public path
+}
+}
+mod commits_2856f8f_9f123b5 {
+use crate::*;
+fn redlockd__node() {
+// redlockd_cluster::node::typed_operation::Operation has no public path
 }
 }
 mod commits_362faa5 {
