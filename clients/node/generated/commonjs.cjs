@@ -82,8 +82,8 @@ import_node_fs.default.readFileSync("/proc/uptime","latin1")):import_node_os2.de
 var newTimeCell=()=>IS_BUN_OR_DENO?new BigInt64Array(new SharedArrayBuffer(8)):void 0;function publishTime(cell){if(!cell)return;Atomics.store(cell,0,BigInt(Math.
 floor(system.awake()*1e3)));Atomics.notify(cell,0)}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=
 Math.max(highest,up-after);if(after-before<MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){
-this.#source=source;this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset2=Math.max(uptimeOffset(source),
-uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset2))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.
+this.#source=source;this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),
+uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.
 awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-
 this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(
 Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);
@@ -117,8 +117,9 @@ compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.
 max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;if(value<0n)return true;if(this.#clock.now()<Number(value))return false;
 if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<
 0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(
-this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises2=require("node:timers/promises");var import_node_crypto=require("node:crypto");var ID_BYTES=16;var pool=Buffer.alloc(256*ID_BYTES);var offset=pool.length;function randomId(encoding){if(offset===
-pool.length){(0,import_node_crypto.randomFillSync)(pool);offset=0}return pool.toString(encoding,offset,offset+=ID_BYTES)}var MAX_REQUEST_WAIT=1e4;var newRequestId=()=>randomId("base64");function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
+this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises2=require("node:timers/promises");var import_node_crypto=require("node:crypto");var import_node_fs2=require("node:fs");var ID_BYTES=16;var id=Buffer.alloc(ID_BYTES);var device;function readDevice(){
+if(process.platform==="win32")return false;try{device??=(0,import_node_fs2.openSync)("/dev/urandom","r");return(0,import_node_fs2.readSync)(device,id,0,ID_BYTES,
+null)===ID_BYTES}catch{return false}}function randomId(encoding){if(!readDevice())(0,import_node_crypto.randomFillSync)(id);return id.toString(encoding)}var MAX_REQUEST_WAIT=1e4;var newRequestId=()=>randomId("base64");function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
 slots,notice}=spec;const exclusiveMode=and?.length||subtree||atMostEvery>0&&!spec.isFixed?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
 "LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)
 message.slots=slots;return message}function parseContended(requestedName,{owner="",reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),
@@ -126,9 +127,9 @@ holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name
 const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
 "the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock,sent,granted);if(expiry-minValidity<=
 clock.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(
-clock,sent,{...granted,validity:granted.holdFor});return{lockId,token,slot,expiry,holdEnd}}var import_node_fs2=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\ufeff/,"").trim();if(token.length<=
+clock,sent,{...granted,validity:granted.holdFor});return{lockId,token,slot,expiry,holdEnd}}var import_node_fs3=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs3.default.readFileSync(file,"utf8").replace(/^\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(`${file}: expected one token of printable ASCII without spaces`)}var contexts=new WeakMap;
-function tlsContext(credentials){const{caFile,certFile,keyFile}=credentials;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs2.default.readFileSync(
+function tlsContext(credentials){const{caFile,certFile,keyFile}=credentials;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs3.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
 key]=contents;for(const[index,file]of[caFile,certFile,keyFile].entries()){if(file&&!contents[index]?.includes("-----BEGIN "))throw new Error(`${file}: expected \
 a file in PEM format`)}const context=import_node_tls.default.createSecureContext({ca,cert,key});contexts.set(credentials,{contents,context});return context}var import_node_net=__toESM(require("node:net"),1);var import_node_timers=require("node:timers");var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\/1\.[01] [1-5]\d\d(?: [^\r\n]*)?(?:\r\n[\w!#$%&'*+.^`|~-]+:[^\r\n]*)*$/;
@@ -214,38 +215,39 @@ request}:{release:call.request});return{path:CALL_BATCH_PATH,message:{calls:item
 requests,token)];const{results}=decodeBatchResponse(outcome,requests,token);return calls.map((call,index)=>results[index]instanceof Error?results[index]:results[index][kind(
 call)]??{mustQueue:results[index].mustQueue})}catch(error){const isRejected=!isSingle(calls)&&(error instanceof import_error_classes.Invalid||failureDetails(error).
 isMethodRejected);return isRejected?void 0:calls.map(()=>error)}}var DirectCalls=class{#clock;#tokenFile;#owner;#unsent;#inFlight=new Set;#page=newLeasePage();#nextIndex=0;#isClosed=false;#onDrained=()=>{};constructor(settings,clock,owner){
-this.pool=new DirectPool(settings,clock);this.#clock=clock;this.#tokenFile=settings.credentials.tokenFile;this.#owner=owner}acquire(id,spec){const batch=this.#openBatch();
-if(!batch)return this.#owner.postAcquire(id,spec);const call={id,request:firstRequest(spec,newRequestId()),spec,startedAt:0};if(spec.wait>0){call.request.wait=formatDuration(
-Math.min(Math.ceil(spec.wait),MAX_REQUEST_WAIT));call.startedAt=this.#clock.now()}this.#add(batch,call)}release(task,lease){const batch=advance(lease,STATE.releaseQueued)&&
-this.#openBatch();if(batch&&batch.proxy===lease.proxy)this.#add(batch,{id:task.id,request:{lockId:lease.lockId},lease,task});else this.#owner.post(task)}flush(){
-const batch=this.#unsent;if(!batch)return;this.#unsent=void 0;const token=this.#readToken();batch.calls=batch.calls.filter(call=>{const canSend=batch.connection.
-isReady&&("spec"in call||advance(call.lease,STATE.releaseSent));if(!canSend)this.#handOver(call);return canSend});if(batch.calls.length===0)return;const{path,message}=encode(
-batch.calls);const sent=this.#clock.now();this.#inFlight.add(batch);batch.connection.post(path,token,JSON.stringify(message),outcome=>{const results=decode(batch.
-calls,outcome,token);if(this.#inFlight.delete(batch))this.#deliver(batch,sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===0)this.#onDrained()})}async close(){
-if(this.#isClosed)return;this.#isClosed=true;this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)if("spec"in call)this.#withdraw(
-call,proxy)}if(this.#inFlight.size>0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{connection,calls,proxy}of this.#inFlight){
-connection.destroy();for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.clear()}#openBatch(){if(this.#unsent||
-this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.size===0)nextTick(()=>this.flush());import_promises2.scheduler.
-yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){
-try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({calls,proxy},sent,results){if(this.#nextIndex+calls.
-length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];const grants=[];calls.forEach((call,index)=>{const result=results?.[index];
-if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(
-call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.
-id);grants.push(grant)});if(ids.length===0)return;const announcement={ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;
-this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof
-Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});
-const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,
-response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,
-slot,expiry}=grant;const index=this.#nextIndex++;const direct={lockId,proxy,states:this.#page.states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,
-validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.floor(expiry),true]}const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,
-index});this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){
-const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});
-if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){
-const details=failureDetails(error);if("spec"in call&&call.spec.isFixed&&details.field==="ttl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="\
-spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){
-this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.
-min(this.#clock.now()-call.startedAt,call.spec.wait);this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({
-spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
+this.pool=new DirectPool(settings,clock);this.#clock=clock;this.#tokenFile=settings.credentials.tokenFile;this.#owner=owner}acquire(id2,spec){const batch=this.#openBatch();
+if(!batch)return this.#owner.postAcquire(id2,spec);const call={id:id2,request:firstRequest(spec,newRequestId()),spec,startedAt:0};if(spec.wait>0){call.request.wait=
+formatDuration(Math.min(Math.ceil(spec.wait),MAX_REQUEST_WAIT));call.startedAt=this.#clock.now()}this.#add(batch,call)}release(task,lease){const batch=advance(lease,
+STATE.releaseQueued)&&this.#openBatch();if(batch&&batch.proxy===lease.proxy)this.#add(batch,{id:task.id,request:{lockId:lease.lockId},lease,task});else this.#owner.
+post(task)}flush(){const batch=this.#unsent;if(!batch)return;this.#unsent=void 0;const token=this.#readToken();batch.calls=batch.calls.filter(call=>{const canSend=batch.
+connection.isReady&&("spec"in call||advance(call.lease,STATE.releaseSent));if(!canSend)this.#handOver(call);return canSend});if(batch.calls.length===0)return;const{
+path,message}=encode(batch.calls);const sent=this.#clock.now();this.#inFlight.add(batch);batch.connection.post(path,token,JSON.stringify(message),outcome=>{const results=decode(
+batch.calls,outcome,token);if(this.#inFlight.delete(batch))this.#deliver(batch,sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===
+0)this.#onDrained()})}async close(){if(this.#isClosed)return;this.#isClosed=true;this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)
+if("spec"in call)this.#withdraw(call,proxy)}if(this.#inFlight.size>0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{
+connection,calls,proxy}of this.#inFlight){connection.destroy();for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.
+clear()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.size===
+0)nextTick(()=>this.flush());import_promises2.scheduler.yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){
+if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({
+calls,proxy},sent,results){if(this.#nextIndex+calls.length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];
+const grants=[];calls.forEach((call,index)=>{const result=results?.[index];if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)
+return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);
+const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.id);grants.push(grant)});if(ids.length===0)return;const announcement={
+ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){
+results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){
+if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{if(response.contended)
+return this.#owner.settle(call.id,{error:serializeError(parseContended(name,response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+
+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,slot,expiry}=grant;const index=this.#nextIndex++;const direct={lockId,proxy,states:this.#page.
+states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.floor(expiry),true]}const deadline=Deadline.
+from(this.#clock,notice,expiry,{page:this.#page.deadlines,index});this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,
+notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HEL\
+D")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.id,{response:wasHeld||
+this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){const details=failureDetails(error);if("spec"in call&&call.spec.isFixed&&details.field==="t\
+tl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,
+failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in
+call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.min(this.#clock.now()-call.startedAt,call.spec.wait);this.#owner.postAcquire(
+call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{
+proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
 return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
 watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs).on("uncaughtExceptionMonitor",recordUncaughtException);hooks.
 add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs).off("uncaughtExceptionMonitor",recordUncaughtException)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
@@ -278,52 +280,52 @@ throw deserializeError(outcome.error);return outcome.result}var identity=value=>
 this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){if(signal)
 return this.#lockCancellably(spec,signal);if(this.#direct&&isPlain(spec)&&!this.#mayOvertake(spec))return this.#lockDirectly(this.#direct,spec);return this.#startLease(
 ++this.#lastId,"lock",spec)}#mayOvertake({name}){return this.#namesAtWorker.size>0&&(this.#namesAtWorker.has(name)||this.#namesAtWorker.has(ANY_NAME))}async#lockDirectly(direct,spec){
-const id=++this.#lastId;const call=this.#expectLease(id,"lock",spec);direct.acquire(id,spec);return unwrap(await call.settled)}async#lockCancellably(spec,signal){
-signal.throwIfAborted();const id=++this.#lastId;const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(
-id,"lock",spec)}finally{signal.removeEventListener("abort",cancel)}}async lockFixed(spec,observer){const id=++this.#lastId;const canBeDirect=!spec.and&&spec.firstTtl<=
-this.#maxFixedTtl&&!this.#mayOvertake(spec);const direct=canBeDirect?this.#direct:void 0;if(!direct)this.#prepareWorker();const call=this.#expect(id,"lockFixed",
-grant=>this.#addFixedLease(id,spec,observer,grant));if(spec.wait>0)call.name=spec.name;if(direct)direct.acquire(id,spec);else this.#post({id,task:"lockFixed",spec});
-return unwrap(await call.settled)}#addFixedLease(id,{name,and,firstTtl},observer,{token,validUntil,direct,isHold,offeredProxy}){if(offeredProxy!==void 0)this.#direct?.
-pool.offer(offeredProxy);if(!isHold)this.#maxFixedTtl=Math.max(this.#maxFixedTtl,firstTtl);else if(firstTtl<=this.#maxFixedTtl)this.#maxFixedTtl=0;this.#fixedLeases.
-set(id,observer);return{token,validFor:()=>validUntil-this.#clock.now(),extend:async duration=>{direct=void 0;validUntil=await this.#call({task:"extend",lease:id,
-name,duration})},release:async()=>{if(!this.#fixedLeases.delete(id))return false;const end=direct&&this.#clock.now()<validUntil?validUntil:null;return unwrap(await this.#startRelease(
-id,and?ANY_NAME:name,false,end,direct))}}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call(
-{task:"leader",name})}async revoke(revocation){return this.#call({task:"revoke",revocation})}async close(){const drained=this.#direct?.close();this.#cancelAll();
-const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));await this.#keepAliveUntil(
-drained);flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];const stopped=this.#stopAfter(
+const id2=++this.#lastId;const call=this.#expectLease(id2,"lock",spec);direct.acquire(id2,spec);return unwrap(await call.settled)}async#lockCancellably(spec,signal){
+signal.throwIfAborted();const id2=++this.#lastId;const cancel=()=>this.#cancel(id2,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(
+id2,"lock",spec)}finally{signal.removeEventListener("abort",cancel)}}async lockFixed(spec,observer){const id2=++this.#lastId;const canBeDirect=!spec.and&&spec.firstTtl<=
+this.#maxFixedTtl&&!this.#mayOvertake(spec);const direct=canBeDirect?this.#direct:void 0;if(!direct)this.#prepareWorker();const call=this.#expect(id2,"lockFixed",
+grant=>this.#addFixedLease(id2,spec,observer,grant));if(spec.wait>0)call.name=spec.name;if(direct)direct.acquire(id2,spec);else this.#post({id:id2,task:"lockFix\
+ed",spec});return unwrap(await call.settled)}#addFixedLease(id2,{name,and,firstTtl},observer,{token,validUntil,direct,isHold,offeredProxy}){if(offeredProxy!==void 0)
+this.#direct?.pool.offer(offeredProxy);if(!isHold)this.#maxFixedTtl=Math.max(this.#maxFixedTtl,firstTtl);else if(firstTtl<=this.#maxFixedTtl)this.#maxFixedTtl=0;
+this.#fixedLeases.set(id2,observer);return{token,validFor:()=>validUntil-this.#clock.now(),extend:async duration=>{direct=void 0;validUntil=await this.#call({task:"\
+extend",lease:id2,name,duration})},release:async()=>{if(!this.#fixedLeases.delete(id2))return false;const end=direct&&this.#clock.now()<validUntil?validUntil:null;
+return unwrap(await this.#startRelease(id2,and?ANY_NAME:name,false,end,direct))}}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){
+return this.#call({task:"leader",name})}async revoke(revocation){return this.#call({task:"revoke",revocation})}async close(){const drained=this.#direct?.close();
+this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));
+await this.#keepAliveUntil(drained);flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];const stopped=this.#stopAfter(
 undecided);if(undecided.length===0)await stopped}async#keepAliveUntil(promise){const call=this.#expect(++this.#lastId,"wait",identity);await promise;call.settle(
 {})}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.values()].map(({settled})=>settled));
-await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){this.#prepareWorker();const cell=this.#postAcquire(id,task,spec,lockId);const call=this.#expectLease(
-id,task,spec);call.cell=cell;if(call.name)this.#namesAtWorker.set(call.name,id);return unwrap(await call.settled)}#postAcquire(id,task,spec,lockId,first){const cell=nextCell(
-this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(first)message.first=first;if(cell.index===0)message.
-page=cell.page;this.#post(message);return this.#lastCell=cell}#expectLease(id,task,spec){const call=this.#expect(id,task,response=>{if(response.offeredProxy!==void 0)
-this.#direct?.pool.offer(response.offeredProxy);const deadline=call.cell?new Deadline(this.#clock,spec.notice,call.cell):response.deadline;const hasOneName=task===
-"lock"&&!spec.and?.length&&!spec.subtree;return this.#addLease(id,spec,deadline,hasOneName?spec.name:ANY_NAME,response)});if(spec.wait>0)call.name=spec.name;return call}async#release(lease,name,failed,deadline,direct){
+await this.#worker?.terminate()}async#startLease(id2,task,spec,lockId){this.#prepareWorker();const cell=this.#postAcquire(id2,task,spec,lockId);const call=this.#expectLease(
+id2,task,spec);call.cell=cell;if(call.name)this.#namesAtWorker.set(call.name,id2);return unwrap(await call.settled)}#postAcquire(id2,task,spec,lockId,first){const cell=nextCell(
+this.#lastCell);const message={id:id2,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(first)message.first=first;if(cell.index===0)
+message.page=cell.page;this.#post(message);return this.#lastCell=cell}#expectLease(id2,task,spec){const call=this.#expect(id2,task,response=>{if(response.offeredProxy!==
+void 0)this.#direct?.pool.offer(response.offeredProxy);const deadline=call.cell?new Deadline(this.#clock,spec.notice,call.cell):response.deadline;const hasOneName=task===
+"lock"&&!spec.and?.length&&!spec.subtree;return this.#addLease(id2,spec,deadline,hasOneName?spec.name:ANY_NAME,response)});if(spec.wait>0)call.name=spec.name;return call}async#release(lease,name,failed,deadline,direct){
 if(!this.#leases.delete(lease))return false;const validUntil=deadline.isLost?null:deadline.end;return unwrap(await this.#startRelease(lease,name,failed,validUntil,
 direct))}#startRelease(lease,name,failed,validUntil,direct){const task={id:++this.#lastId,task:"release",lease,failed:Boolean(failed),validUntil};const call=this.#expect(
 task.id,task.task,identity);call.name=name;if(direct&&this.#direct&&validUntil!==null)this.#direct.release(task,direct);else this.#post(task);return call.settled}async#call(message){
 message.id=++this.#lastId;this.#prepareWorker();this.#post(message);return unwrap(await this.#expect(message.id,message.task,identity).settled)}#prepareWorker(){
 this.#worker??=this.#start();this.#direct?.flush()}#post(message){const name=this.#calls.get(message.id)?.name;if(name)this.#namesAtWorker.set(name,message.id);
-this.#worker?.postMessage(message)}#expect(id,task,convert){if(this.#calls.size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{
-settle=outcome=>{this.#calls.delete(id);if(call.name&&this.#namesAtWorker.get(call.name)===id)this.#namesAtWorker.delete(call.name);if(this.#calls.size===0)this.#worker?.
+this.#worker?.postMessage(message)}#expect(id2,task,convert){if(this.#calls.size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{
+settle=outcome=>{this.#calls.delete(id2);if(call.name&&this.#namesAtWorker.get(call.name)===id2)this.#namesAtWorker.delete(call.name);if(this.#calls.size===0)this.#worker?.
 unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});const call={task,settle,settled,cell:void 0,name:void 0};this.#calls.
-set(id,call);return call}#cancel(id,reason){const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){
-for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,deadline,releasedName,{name,token,slot,direct}){
-const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>this.#release(id,releasedName,failed,deadline,direct),detach:async()=>this.#leases.delete(
-id)&&this.#call({task:"detach",lease:id}),downgrade:()=>{direct=void 0;return this.#call({task:"downgrade",lease:id})}});this.#leases.set(id,lease);return lease}#start(){
-const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});this.#direct=new DirectCalls(this.#settings,this.#clock,{settle:(id,outcome)=>this.#calls.
-get(id)?.settle(outcome),post:message=>this.#post(message),postAcquire:(id,spec,first)=>{const call=this.#calls.get(id);if(!call)return;if(spec.isFixed)this.#post(
-{id,task:"lockFixed",spec,first});else call.cell=this.#postAcquire(id,"lock",spec,void 0,first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);
-this.#direct?.abort();for(const[id,{task}]of this.#calls)if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});
-let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(
-message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});
-worker.unref();return worker}#onMessage(message){if(message.hasProxyFailed)return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(
+set(id2,call);return call}#cancel(id2,reason){const call=this.#calls.get(id2);if(!call)return;this.#worker?.postMessage({cancel:id2});call.settle({thrown:reason})}#cancelAll(){
+for(const[id2,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id2,closedError())}#addLease(id2,spec,deadline,releasedName,{name,token,slot,
+direct}){const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>this.#release(id2,releasedName,failed,deadline,direct),detach:async()=>this.#leases.
+delete(id2)&&this.#call({task:"detach",lease:id2}),downgrade:()=>{direct=void 0;return this.#call({task:"downgrade",lease:id2})}});this.#leases.set(id2,lease);return lease}#start(){
+const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});this.#direct=new DirectCalls(this.#settings,this.#clock,{settle:(id2,outcome)=>this.#calls.
+get(id2)?.settle(outcome),post:message=>this.#post(message),postAcquire:(id2,spec,first)=>{const call=this.#calls.get(id2);if(!call)return;if(spec.isFixed)this.#post(
+{id:id2,task:"lockFixed",spec,first});else call.cell=this.#postAcquire(id2,"lock",spec,void 0,first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);
+this.#direct?.abort();for(const[id2,{task}]of this.#calls)if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id2});worker.postMessage({task:"flush",
+done})});let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(messages))
+this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(
+reason)});worker.unref();return worker}#onMessage(message){if(message.hasProxyFailed)return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(
 message);const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.
 renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({
-id,lost,isReleased}){const observer=this.#fixedLeases.get(id);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id))observer?.onEnded()}async#reportRenewalError(error,{
+id:id2,lost,isReleased}){const observer=this.#fixedLeases.get(id2);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id2))observer?.onEnded()}async#reportRenewalError(error,{
 name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#direct?.abort();this.#worker=this.#direct=this.#lastCell=
 void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
-reason)});for(const lease of leases)lease.lose(reason);for(const id of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
+reason)});for(const lease of leases)lease.lose(reason);for(const id2 of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id:id2,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
 aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))
 throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);
 checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(

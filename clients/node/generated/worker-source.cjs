@@ -41,8 +41,9 @@ cell)}get#value(){return Atomics.load(this.#page,this.#index)}#compareAndSwap(fr
 return Math.abs(Number(this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){
 for(;;){const value=this.#value;if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){
 for(;;){if(this.isLost)return;const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){
-for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_node_crypto=require("node:crypto");var ID_BYTES=16;var pool=Buffer.alloc(256*ID_BYTES);var offset=pool.length;function randomId(encoding){if(offset===
-pool.length){(0,import_node_crypto.randomFillSync)(pool);offset=0}return pool.toString(encoding,offset,offset+=ID_BYTES)}var MAX_REQUEST_WAIT=1e4;var newRequestId=()=>randomId("base64");function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
+for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_node_crypto=require("node:crypto");var import_node_fs=require("node:fs");var ID_BYTES=16;var id=Buffer.alloc(ID_BYTES);var device;function readDevice(){
+if(process.platform==="win32")return false;try{device??=(0,import_node_fs.openSync)("/dev/urandom","r");return(0,import_node_fs.readSync)(device,id,0,ID_BYTES,null)===
+ID_BYTES}catch{return false}}function randomId(encoding){if(!readDevice())(0,import_node_crypto.randomFillSync)(id);return id.toString(encoding)}var MAX_REQUEST_WAIT=1e4;var newRequestId=()=>randomId("base64");function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
 slots,notice}=spec;const exclusiveMode=and?.length||subtree||atMostEvery>0&&!spec.isFixed?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
 "LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)
 message.slots=slots;return message}function parseContended(requestedName,{owner="",reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),
@@ -63,9 +64,9 @@ this.at(previous.proxy);throw proxy.adoptFailure(previous.failure)}return await 
 proxy)})}catch(error){previous=void 0;if(cancellation?.isCancelled||isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?
 proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.
 length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy completed the request in time: \${[...errors.
-values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
+values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs2=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var contexts=new WeakMap;
-function tlsContext(credentials2){const{caFile,certFile,keyFile}=credentials2;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(
+function tlsContext(credentials2){const{caFile,certFile,keyFile}=credentials2;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs2.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials2);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
 key]=contents;for(const[index,file]of[caFile,certFile,keyFile].entries()){if(file&&!contents[index]?.includes("-----BEGIN "))throw new Error(\`\${file}: expected \\
 a file in PEM format\`)}const context2=import_node_tls.default.createSecureContext({ca,cert,key});contexts.set(credentials2,{contents,context:context2});return context2}
@@ -249,26 +250,26 @@ Error)call.reject(outcome);else call.resolve(outcome)}};var Cancellation=class{#
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).
 catch(()=>void 0)])}finally{this.#delays.delete(delay);delay.abort()}}async flush(){this.#flushTimeout??=(0,import_promises5.setTimeout)(CLEANUP_TIMEOUT);for(const delay of this.#delays)
-delay.abort();const drain=async()=>{while(this.#tasks.size>0)await Promise.all(this.#tasks)};await Promise.race([drain(),this.#flushTimeout])}};var import_node_fs2=__toESM(require("node:fs"),1);var import_node_os=__toESM(require("node:os"),1);var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
-import_node_fs2.default.readFileSync("/proc/uptime","latin1")):import_node_os.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function workerTimeSource(cell,requestTime){if(!cell)return system;requestTime();Atomics.wait(cell,0,0n);const offset2=Number(Atomics.load(cell,0))/1e3-system.awake();
-return{...system,awake:()=>system.awake()+offset2}}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();
+delay.abort();const drain=async()=>{while(this.#tasks.size>0)await Promise.all(this.#tasks)};await Promise.race([drain(),this.#flushTimeout])}};var import_node_fs3=__toESM(require("node:fs"),1);var import_node_os=__toESM(require("node:os"),1);var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
+import_node_fs3.default.readFileSync("/proc/uptime","latin1")):import_node_os.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function workerTimeSource(cell,requestTime){if(!cell)return system;requestTime();Atomics.wait(cell,0,0n);const offset=Number(Atomics.load(cell,0))/1e3-system.awake();
+return{...system,awake:()=>system.awake()+offset}}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();
 const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={
 awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&
-source.stopsOnSuspend){const offset2=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset2))}}get suspended(){
+source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){
 return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.
 stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)
 return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.
 load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var STATE={held:0,releaseQueued:1,releaseSent:2,released:3,taken:4};var CHECK_INTERVAL=25;var RELEASE_TIMEOUT=CALL_TIMEOUT+250;var DirectLeaseWatcher=class{#context;#successor;#entries=[];#page;constructor(context2,successor){this.#context=
 context2;this.#successor=successor}watch(announcement){const page=this.#page=announcement.page??this.#page;if(this.#entries.length===0)setTimeout(()=>this.#check(),
-CHECK_INTERVAL);this.#entries.push({announcement,page,receivedAt:this.#context.clock.now()})}claim(id){for(const entry of this.#entries){const{ids,start}=entry.
-announcement;const offset2=ids.indexOf(id);if(offset2>=0&&Atomics.exchange(entry.page.states,start+offset2,STATE.taken)<STATE.released)this.#hold(entry,offset2)}}#check(){
+CHECK_INTERVAL);this.#entries.push({announcement,page,receivedAt:this.#context.clock.now()})}claim(id2){for(const entry of this.#entries){const{ids,start}=entry.
+announcement;const offset=ids.indexOf(id2);if(offset>=0&&Atomics.exchange(entry.page.states,start+offset,STATE.taken)<STATE.released)this.#hold(entry,offset)}}#check(){
 const now=this.#context.clock.now();this.#entries=this.#entries.filter(entry=>!this.#takeOverdue(entry,now-entry.receivedAt));if(this.#entries.length>0)setTimeout(
-()=>this.#check(),CHECK_INTERVAL)}#takeOverdue(entry,age){const{ids,start,proxy}=entry.announcement;const{states}=entry.page;let isFinished=true;ids.forEach((id,offset2)=>{
-const state=Atomics.load(states,start+offset2);if(state>=STATE.released)return;const isOverdue=age>=(state===STATE.releaseSent?RELEASE_TIMEOUT:CHECK_INTERVAL);if(isOverdue&&
-Atomics.compareExchange(states,start+offset2,state,STATE.taken)===state){this.#hold(entry,offset2);if(state!==STATE.held)this.#successor.release(id,{proxy,mayHaveRun:state===
-STATE.releaseSent})}else{isFinished=false}});return isFinished}#hold(entry,offset2){const{ids,grants,proxy,sent,start}=entry.announcement;const[name,lockId,ttl,
-notice,expiry,isFixed]=(entry.grants??=JSON.parse(grants))[offset2];const spec={ttl,notice,atMostEvery:0,atMostFor:Infinity,isFixed};const grant={name,lockId,token:0,
-slot:0,sent,expiry,proxy:this.#context.proxies.at(proxy)};this.#successor.hold(ids[offset2],spec,grant,{page:entry.page.deadlines,index:start+offset2})}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];#extension;constructor(stored,duration,observer){
+()=>this.#check(),CHECK_INTERVAL)}#takeOverdue(entry,age){const{ids,start,proxy}=entry.announcement;const{states}=entry.page;let isFinished=true;ids.forEach((id2,offset)=>{
+const state=Atomics.load(states,start+offset);if(state>=STATE.released)return;const isOverdue=age>=(state===STATE.releaseSent?RELEASE_TIMEOUT:CHECK_INTERVAL);if(isOverdue&&
+Atomics.compareExchange(states,start+offset,state,STATE.taken)===state){this.#hold(entry,offset);if(state!==STATE.held)this.#successor.release(id2,{proxy,mayHaveRun:state===
+STATE.releaseSent})}else{isFinished=false}});return isFinished}#hold(entry,offset){const{ids,grants,proxy,sent,start}=entry.announcement;const[name,lockId,ttl,notice,
+expiry,isFixed]=(entry.grants??=JSON.parse(grants))[offset];const spec={ttl,notice,atMostEvery:0,atMostFor:Infinity,isFixed};const grant={name,lockId,token:0,slot:0,
+sent,expiry,proxy:this.#context.proxies.at(proxy)};this.#successor.hold(ids[offset],spec,grant,{page:entry.page.deadlines,index:start+offset})}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#isLost=false;#cancelTimers=[];#extension;constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
 const start=()=>this.#extendNow(duration);const extension=this.#extension=this.#extension?.then(start,start)??start();try{await extension}finally{if(this.#extension===
 extension)this.#extension=void 0}}async#extendNow(duration){const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=
@@ -359,34 +360,35 @@ calls:new Semaphore(MAX_CALL_CONNECTIONS),renewals:new Semaphore(64),waits:new S
 credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});var batcher=new CallBatcher(
 {clock,semaphores,cleanup},batching);var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler,refusedTtl:new RefusedTtl(clock)};var pending2={};var held={};
 var deadlinePage;var outbox=[];var failedReleases=new Set;var takenReleases=new Map;var hasLoadedCredentials=false;var hasOfferedProxy=false;var directLeases=new DirectLeaseWatcher(
-context,{hold:(id,spec,grant,cell)=>spec.isFixed?startFixedLease(id,spec.ttl,grant):startRenewer(id,spec,grant,cell),release(id,first){const released=releaseLease(
-id,false,first);cleanup.add(released);takenReleases.set(id,released)}});proxies.onFailure=()=>{if(hasOfferedProxy)post({hasProxyFailed:true});hasOfferedProxy=false};
-function offerProxy(){if(IS_BUN_OR_DENO||!batcher.canBatchAll(proxies.current))return void 0;hasOfferedProxy=true;return proxies.currentIndex}function requireCredentials(){
+context,{hold:(id2,spec,grant,cell)=>spec.isFixed?startFixedLease(id2,spec.ttl,grant):startRenewer(id2,spec,grant,cell),release(id2,first){const released=releaseLease(
+id2,false,first);cleanup.add(released);takenReleases.set(id2,released)}});proxies.onFailure=()=>{if(hasOfferedProxy)post({hasProxyFailed:true});hasOfferedProxy=
+false};function offerProxy(){if(IS_BUN_OR_DENO||!batcher.canBatchAll(proxies.current))return void 0;hasOfferedProxy=true;return proxies.currentIndex}function requireCredentials(){
 if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.
-push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function runCancellably(id,obtain,hold){requireCredentials();
-const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id]={cancellation,result};try{return hold(await result)}finally{delete pending2[id]}}
-function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;const spec=unpackSpec(packed);return runCancellably(id,cancellation=>obtain(
-spec,cancellation),grant=>{startRenewer(id,spec,grant,{page,index});return{name:grant.name,token:grant.token,slot:grant.slot,offeredProxy:offerProxy()}})}function startRenewer(id,spec,grant,cell){
-const renewer=new LeaseRenewer(context,spec,grant,cell,{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(
-error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held[id]=renewer}function startFixedLease(id,duration,grant,owner){return held[id]=
-new FixedLease(storedLease(context,grant,owner),duration,{onLost:reason=>post({id,lost:reason}),onEnded(){takeLease(id);post({id,isReleased:true})}})}function takeLease(id){
-const renewer=held[id];delete held[id];return renewer}function releaseLease(id,failed,first){const taken=takenReleases.get(id);takenReleases.delete(id);const lease=takeLease(
-id);if(!lease)return taken??Promise.resolve(false);return lease instanceof FixedLease?lease.release(first):lease.release(failed,first)}function cancel(id){const call=pending2[id];
-call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(
-context,spec,cancellation,message.first).acquire()),withdraw:async({spec,first,response})=>new AcquireRequest(context,spec,new Cancellation,first).withdraw(response),
-attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),lockFixed:({id,spec,first})=>runCancellably(id,cancellation=>new AcquireRequest(
-context,spec,cancellation,first).acquire(),grant=>{const{validUntil}=startFixedLease(id,spec.firstTtl,grant,spec.owner);return{token:grant.token,validUntil,isHold:grant.
-holdEnd!==void 0,offeredProxy:offerProxy()}}),async extend({lease:id,name,duration}){const lease=held[id];if(!(lease instanceof FixedLease))throw lostError(name,
-"it expired",0);await lease.extend(duration);return lease.validUntil},release({lease,failed,validUntil,first}){return new Promise((resolve,reject)=>{const timer=setTimeout(
-()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT-(first?.
-failure?.details.isTimeout?CALL_TIMEOUT:0));const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.now()>=validUntil);const released=releaseLease(lease,
-failed,first).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});if(failed)failedReleases.add(released);if(first)cleanup.add(
-released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){
-requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),
-options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();return revoke(context,revocation)},async flush({done}){
-await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!(renewer instanceof
-LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){if(message.cancel)return cancel(
-message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.lease])directLeases.claim(message.lease);try{post({id:message.
-id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{handle(first);for(let count=0,
-next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
+push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function runCancellably(id2,obtain,hold){requireCredentials();
+const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id2]={cancellation,result};try{return hold(await result)}finally{delete pending2[id2]}}
+function startLease({id:id2,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;const spec=unpackSpec(packed);return runCancellably(id2,cancellation=>obtain(
+spec,cancellation),grant=>{startRenewer(id2,spec,grant,{page,index});return{name:grant.name,token:grant.token,slot:grant.slot,offeredProxy:offerProxy()}})}function startRenewer(id2,spec,grant,cell){
+const renewer=new LeaseRenewer(context,spec,grant,cell,{onLost:reason=>post({id:id2,lost:reason}),onError:error=>reportsRenewalErrors&&post({id:id2,renewalError:serializeError(
+error)}),onMaxHold(){cleanup.add(releaseLease(id2,false));post({id:id2,isReleased:true})}});held[id2]=renewer}function startFixedLease(id2,duration,grant,owner){
+return held[id2]=new FixedLease(storedLease(context,grant,owner),duration,{onLost:reason=>post({id:id2,lost:reason}),onEnded(){takeLease(id2);post({id:id2,isReleased:true})}})}
+function takeLease(id2){const renewer=held[id2];delete held[id2];return renewer}function releaseLease(id2,failed,first){const taken=takenReleases.get(id2);takenReleases.
+delete(id2);const lease=takeLease(id2);if(!lease)return taken??Promise.resolve(false);return lease instanceof FixedLease?lease.release(first):lease.release(failed,
+first)}function cancel(id2){const call=pending2[id2];call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id2,true))}var tasks={lock:message=>startLease(
+message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation,message.first).acquire()),withdraw:async({spec,first,response})=>new AcquireRequest(context,
+spec,new Cancellation,first).withdraw(response),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),lockFixed:({
+id:id2,spec,first})=>runCancellably(id2,cancellation=>new AcquireRequest(context,spec,cancellation,first).acquire(),grant=>{const{validUntil}=startFixedLease(id2,
+spec.firstTtl,grant,spec.owner);return{token:grant.token,validUntil,isHold:grant.holdEnd!==void 0,offeredProxy:offerProxy()}}),async extend({lease:id2,name,duration}){
+const lease=held[id2];if(!(lease instanceof FixedLease))throw lostError(name,"it expired",0);await lease.extend(duration);return lease.validUntil},release({lease,
+failed,validUntil,first}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed \\
+the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT-(first?.failure?.details.isTimeout?CALL_TIMEOUT:0));const settle=wasHeld=>resolve(
+wasHeld||validUntil!==null&&clock.now()>=validUntil);const released=releaseLease(lease,failed,first).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.
+delete(released)});if(failed)failedReleases.add(released);if(first)cleanup.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({
+lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};
+const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();
+return revoke(context,revocation)},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(
+done,0)}};function requireLease(renewer){if(!(renewer instanceof LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}
+async function handle(message){if(message.cancel)return cancel(message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.
+lease])directLeases.claim(message.lease);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
+error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)
+handle(next.message)});
 `;

@@ -1,17 +1,32 @@
-// Secret random IDs. They come from a pool, because each call to the generator is slow.
+// Secret random IDs, each read from the operating system. `node:crypto` has its own generator, which
+// repeats its output in the clones of a virtual machine. Two callers with one request ID would take
+// over each other's lease.
 
 import { randomFillSync } from "node:crypto";
+import { openSync, readSync } from "node:fs";
 
 const ID_BYTES = 16;
 
-const pool = Buffer.alloc(256 * ID_BYTES);
-let offset = pool.length;
+const id = Buffer.alloc(ID_BYTES);
+/**
+ * The descriptor of the random device, once it is open.
+ * @type {number | undefined}
+ */
+let device;
+
+/** Fills `id` from the random device. Returns false on Windows, or if a sandbox hides the device. */
+function readDevice() {
+  if (process.platform === "win32") return false;
+  try {
+    device ??= openSync("/dev/urandom", "r");
+    return readSync(device, id, 0, ID_BYTES, null) === ID_BYTES;
+  } catch {
+    return false;
+  }
+}
 
 /** @param {"base64" | "hex"} encoding */
 export function randomId(encoding) {
-  if (offset === pool.length) {
-    randomFillSync(pool);
-    offset = 0;
-  }
-  return pool.toString(encoding, offset, offset += ID_BYTES);
+  if (!readDevice()) randomFillSync(id);
+  return id.toString(encoding);
 }

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
+use rand::TryRngCore;
+use rand::rngs::OsRng;
 use redlock_proto::acquire_response::Outcome;
 use redlock_proto::granted::Fencing;
 use redlock_proto::lock_service_client::LockServiceClient;
@@ -132,7 +134,7 @@ pub(crate) async fn send_acquire(
 ) -> Result<Outcome, CliError> {
     let mut acquire = SlicedAcquire {
         started: clock::now(),
-        request: proto::AcquireRequest { request_id: request_id().to_vec().into(), ..request },
+        request: proto::AcquireRequest { request_id: request_id()?.to_vec().into(), ..request },
         wait,
         slice: if client.proxies()?.len() > 1 { FIRST_WAIT_SLICE } else { WAIT_SLICE },
         attempts: 0,
@@ -204,9 +206,12 @@ impl SlicedAcquire {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a command has no `Env` to supply randomness")]
-fn request_id() -> [u8; 16] {
-    rand::random()
+fn request_id() -> Result<[u8; 16], CliError> {
+    let mut id = [0; 16];
+    OsRng.try_fill_bytes(&mut id).map_err(|error| {
+        CliError::new(ExitCode::SOFTWARE, format!("failed to generate a request ID: {error}"))
+    })?;
+    Ok(id)
 }
 
 /// Prints who holds the lock that was requested under `names`, and returns the exit code.

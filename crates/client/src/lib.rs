@@ -69,6 +69,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use rand::TryRngCore;
+use rand::rngs::OsRng;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -452,6 +454,7 @@ impl Client {
         }
 
         request.validate()?;
+        let request_id = new_request_id()?;
         let options = request.to_options(now, &shared.owner);
         let deadline =
             options.wait_deadline.and_then(|ends| ends.checked_add(shared.retry_timeout));
@@ -465,7 +468,7 @@ impl Client {
         let command = Command::Acquire {
             id: pending.id,
             options: Box::new(options),
-            request_id: random(),
+            request_id,
             caller,
             lease_permit,
         };
@@ -551,7 +554,19 @@ fn next_proxy_round() -> Instant {
     clock::now() + PROXY_RETRY_INTERVAL.mul_f64(0.5 + random::<f64>())
 }
 
-/// Returns a random value.
+/// Returns a request ID from the operating system.
+///
+/// A generator in this process would repeat its output after a fork, or in a cloned virtual machine.
+/// Two callers with one ID would take over each other's lease.
+fn new_request_id() -> Result<[u8; 16], AcquireError> {
+    let mut id = [0; 16];
+    OsRng.try_fill_bytes(&mut id).map_err(|error| {
+        AcquireError::unavailable(format!("failed to generate a request ID: {error}"), None)
+    })?;
+    Ok(id)
+}
+
+/// Returns a random value that need not be secret or unique.
 ///
 /// The state machine takes its randomness as arguments, so that tests can run it deterministically.
 #[expect(

@@ -3,8 +3,6 @@ package redlockd;
 import static redlockd.Durations.MILLISECOND;
 import static redlockd.Durations.SECOND;
 
-import com.google.protobuf.ByteString;
-import java.security.SecureRandom;
 import java.util.LinkedHashSet;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -29,8 +27,6 @@ final class Acquisition {
 
   /** An allowance for corrections of the nodes' clocks. */
   private static final long CLOCK_STEP_MARGIN = 20 * MILLISECOND;
-
-  private static final SecureRandom RANDOM = new SecureRandom();
 
   private final ProxyRing ring;
   private final LockOptions options;
@@ -69,8 +65,6 @@ final class Acquisition {
 
   /** Returns the fields that all attempts of a new acquisition share. */
   static AcquireRequest newRequest(String name, LockOptions options, String defaultOwner) {
-    byte[] id = new byte[16];
-    RANDOM.nextBytes(id);
     return AcquireRequest.newBuilder()
         .setName(name)
         .addAllMoreNames(options.and)
@@ -78,7 +72,7 @@ final class Acquisition {
         .setSlots(options.slots == 1 ? 0 : options.slots)
         .setOwner(options.owner.isEmpty() ? defaultOwner : options.owner)
         .setReason(options.reason)
-        .setRequestId(ByteString.copyFrom(id))
+        .setRequestId(RequestIds.next())
         .build();
   }
 
