@@ -72,6 +72,9 @@ func (a *acquisition) abandon(at *proxy) {
 			request.Abandon = false
 			err = try(via)
 		}
+		if isHeldByCopy(err) {
+			err = try(via)
+		}
 		return err
 	})
 }

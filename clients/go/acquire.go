@@ -78,11 +78,16 @@ func (a *acquisition) run(ctx context.Context) (*grant, error) {
 	deadline := saturatingAdd(waitDeadline, retryTimeout)
 	var errs proxyErrors
 	var last error
+	hasRetriedCopy := false
 	for proxy := c.first.Load(); ; {
 		sent := a.client.clock.now()
 		request := a.nextRequest(waitDeadline-sent, sent-started)
 		grant, err := a.try(ctx, proxy, request, atMost(callTimeout, deadline-sent))
 		if err == errMustQueue {
+			continue
+		}
+		if isHeldByCopy(err) && !hasRetriedCopy {
+			hasRetriedCopy = true
 			continue
 		}
 		if err == nil {

@@ -170,6 +170,36 @@ func TestCanceledWaitIsAbandoned(t *testing.T) {
 	}
 }
 
+const heldByCopy = `{"contended": {"heldBySameRequest": true}}`
+
+func TestCanceledAcquireWhoseCopyHoldsTheLockIsAbandoned(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
+			if request.fields["abandon"] != nil {
+				return grants("60s", "0s")
+			}
+			return delayed(1500*time.Millisecond, respondOK(heldByCopy))
+		})
+		lockAndCancel(t, client)
+		time.Sleep(5 * time.Second)
+		expectEqual(t, "releases", len(proxy.requests("Release")), 1)
+	})
+}
+
+func TestRefusalsByCopiesAreRetriedOnce(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.on("Acquire", respondOK(heldByCopy))
+		_, _, err := client.Lock(context.Background(), "a", Options{})
+		expectEqual(t, "contended", errors.Is(err, ErrContended), true)
+		time.Sleep(time.Minute)
+		var abandons []bool
+		for _, request := range proxy.requests("Acquire") {
+			abandons = append(abandons, request.fields["abandon"] != nil)
+		}
+		expectEqual(t, "abandon fields", fmt.Sprint(abandons), "[false false true true]")
+	})
+}
+
 func TestGrantLongAfterTheCancellationIsReleased(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {

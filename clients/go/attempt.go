@@ -147,8 +147,17 @@ func (c *Client) await(ctx context.Context, current *attempt, proxy *proxy, wait
 }
 
 // isResultUnknown reports whether an attempt that has ended may have reached a proxy without its
-// response reaching the client.
+// response reaching the client. That includes a copy of the attempt.
 func (t *attempt) isResultUnknown() bool {
-	failed, ok := t.err.(*Unavailable)
-	return ok && !failed.isProxyResponse && t.wasSent()
+	if failed, ok := t.err.(*Unavailable); ok {
+		return !failed.isProxyResponse && t.wasSent()
+	}
+	return isHeldByCopy(t.err)
+}
+
+// isHeldByCopy reports whether an attempt was refused because its own copy holds the lock. A higher
+// attempt takes over that lease.
+func isHeldByCopy(err error) bool {
+	failed, ok := err.(*Contended)
+	return ok && failed.isHeldByCopy
 }

@@ -33,6 +33,8 @@ type Contended struct {
 
 	// holdEnd is the wall-clock time at which the hold ends.
 	holdEnd time.Time
+	// isHeldByCopy is set if the holder is a copy of the request, which a gateway has sent twice.
+	isHeldByCopy bool
 }
 
 // Is reports whether target is [ErrContended].

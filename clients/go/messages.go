@@ -63,12 +63,14 @@ type contended struct {
 	RetryAfter jsonDuration `json:"retryAfter"`
 	HoldLeft   jsonDuration `json:"holdLeft"`
 	Reason     string       `json:"reason"`
+
+	HeldBySameRequest bool `json:"heldBySameRequest"`
 }
 
 func (c *contended) toError() *Contended {
 	err := &Contended{
 		Name: c.Name, Owner: c.Owner, RetryAfter: time.Duration(c.RetryAfter),
-		HoldLeft: time.Duration(c.HoldLeft), Reason: c.Reason,
+		HoldLeft: time.Duration(c.HoldLeft), Reason: c.Reason, isHeldByCopy: c.HeldBySameRequest,
 	}
 	if err.HoldLeft > 0 {
 		err.holdEnd = time.Now().Add(err.HoldLeft)

@@ -14,6 +14,7 @@ mod languages;
 mod load;
 mod one_address;
 mod readme;
+mod resent_acquire;
 mod routing;
 mod rules;
 mod scenarios;
@@ -90,6 +91,7 @@ macro_rules! clients {
                 reason_is_visible_to_other_clients
                 a_proxy_without_a_quorum_is_passed_over
                 a_long_wait_keeps_its_place
+                an_acquire_that_a_gateway_resends_gets_the_lock
                 works_behind_nginx
                 works_behind_haproxy
             }

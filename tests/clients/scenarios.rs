@@ -10,6 +10,7 @@ use serde_json::json;
 use super::fixture::{LONG_MS, ScenarioFixture, TTL, TTL_MS, setup_request};
 use super::languages::Program;
 pub use super::load::*;
+pub use super::resent_acquire::an_acquire_that_a_gateway_resends_gets_the_lock;
 pub use super::routing::*;
 use crate::support::*;
 

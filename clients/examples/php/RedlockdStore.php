@@ -69,6 +69,10 @@ final class RedlockdStore implements PersistingStoreInterface
             return ['name' => (string) $key, 'ttl' => $ttl, 'owner' => $owner, 'requestId' => $requestId, 'attempt' => ++$attempt];
         };
         [$response, $sent] = $this->call('Acquire', $request, LockAcquiringException::class);
+        if ($response['contended']['heldBySameRequest'] ?? false) {
+            // A gateway has sent the request twice. A higher attempt takes over the copy's lease.
+            [$response, $sent] = $this->call('Acquire', $request, LockAcquiringException::class);
+        }
         if (isset($response['contended'])) {
             throw new LockConflictedException('The lock is held by ' . self::sanitize($response['contended']['owner'] ?? 'another client'));
         }

@@ -60,6 +60,7 @@ module Redlockd
     started = now
     deadline = started + wait
     sends_waited = true
+    retried_copy = false
     loop do
       response, sent = proxies.call("Acquire", deadline + RETRY_TIMEOUT, wait_deadline: deadline) do |remaining|
         request.merge!(wait: format("%.3fs", remaining), attempt: request[:attempt] + 1)
@@ -67,6 +68,12 @@ module Redlockd
         sends_waited && request[:attempt] > 1 && remaining >= 0.001 ? request.merge(waited: format("%.3fs", now - started)) : request
       end
       return response["granted"], sent if response["granted"]
+
+      # A gateway has sent the request twice. A higher attempt takes over the copy's lease.
+      if response.dig("contended", "heldBySameRequest") && !retried_copy
+        retried_copy = true
+        next
+      end
       raise Contended, "#{name.inspect} is held by #{response.dig("contended", "owner").inspect}" if now + 0.1 >= deadline
 
       # Pause only if the proxy did not queue the request.

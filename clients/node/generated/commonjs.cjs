@@ -122,12 +122,13 @@ if(process.platform==="win32")return false;try{device??=(0,import_node_fs2.openS
 null)===ID_BYTES}catch{return false}}function randomId(encoding){if(!readDevice())(0,import_node_crypto.randomFillSync)(id);return id.toString(encoding)}var MAX_REQUEST_WAIT=1e4;var newRequestId=()=>randomId("base64");function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
 slots,notice}=spec;const exclusiveMode=and?.length||subtree||atMostEvery>0&&!spec.isFixed?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
 "LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)
-message.slots=slots;return message}function parseContended(requestedName,{owner="",reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),
-holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||requestedName,owner,reason,...times})}function parseGrant(clock,sent,granted,minValidity){
-const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
-"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock,sent,granted);if(expiry-minValidity<=
-clock.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(
-clock,sent,{...granted,validity:granted.holdFor});return{lockId,token,slot,expiry,holdEnd}}var import_node_fs3=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs3.default.readFileSync(file,"utf8").replace(/^\ufeff/,"").trim();if(token.length<=
+message.slots=slots;return message}var isHeldByCopy=response=>response.contended?.heldBySameRequest===true;function parseContended(requestedName,{owner="",reason="",
+name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||requestedName,
+owner,reason,...times})}function parseGrant(clock,sent,granted,minValidity){const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!==
+"string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a valid grant nor a holder; check tha\
+t the address is a redlockd proxy")}const expiry=leaseExpiry(clock,sent,granted);if(expiry-minValidity<=clock.now())throw new import_error_classes.Unavailable("\
+the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(clock,sent,{...granted,validity:granted.holdFor});return{
+lockId,token,slot,expiry,holdEnd}}var import_node_fs3=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs3.default.readFileSync(file,"utf8").replace(/^\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(`${file}: expected one token of printable ASCII without spaces`)}var contexts=new WeakMap;
 function tlsContext(credentials){const{caFile,certFile,keyFile}=credentials;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs3.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
@@ -235,19 +236,19 @@ return this.#onError(call,proxy,result);if("lease"in call)return this.#onRelease
 const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.id);grants.push(grant)});if(ids.length===0)return;const announcement={
 ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){
 results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){
-if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{if(response.contended)
-return this.#owner.settle(call.id,{error:serializeError(parseContended(name,response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+
-ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,slot,expiry}=grant;const index=this.#nextIndex++;const direct={lockId,proxy,states:this.#page.
-states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.floor(expiry),true]}const deadline=Deadline.
-from(this.#clock,notice,expiry,{page:this.#page.deadlines,index});this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,
-notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HEL\
-D")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.id,{response:wasHeld||
-this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){const details=failureDetails(error);if("spec"in call&&call.spec.isFixed&&details.field==="t\
-tl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,
-failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in
-call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.min(this.#clock.now()-call.startedAt,call.spec.wait);this.#owner.postAcquire(
-call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{
-proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
+if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});if(isHeldByCopy(response))return this.#handOver(call,{proxy,mayHaveRun:true,isHeldByCopy:true});
+const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,
+response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,
+slot,expiry}=grant;const index=this.#nextIndex++;const direct={lockId,proxy,states:this.#page.states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,
+validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.floor(expiry),true]}const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,
+index});this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){
+const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});
+if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){
+const details=failureDetails(error);if("spec"in call&&call.spec.isFixed&&details.field==="ttl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="\
+spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){
+this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.
+min(this.#clock.now()-call.startedAt,call.spec.wait);this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({
+spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
 return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
 watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs).on("uncaughtExceptionMonitor",recordUncaughtException);hooks.
 add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs).off("uncaughtExceptionMonitor",recordUncaughtException)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){

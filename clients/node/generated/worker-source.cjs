@@ -46,12 +46,13 @@ if(process.platform==="win32")return false;try{device??=(0,import_node_fs.openSy
 ID_BYTES}catch{return false}}function randomId(encoding){if(!readDevice())(0,import_node_crypto.randomFillSync)(id);return id.toString(encoding)}var MAX_REQUEST_WAIT=1e4;var newRequestId=()=>randomId("base64");function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
 slots,notice}=spec;const exclusiveMode=and?.length||subtree||atMostEvery>0&&!spec.isFixed?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
 "LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)
-message.slots=slots;return message}function parseContended(requestedName,{owner="",reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),
-holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||requestedName,owner,reason,...times})}function parseGrant(clock2,sent,granted,minValidity){
-const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
-"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock2,sent,granted);if(expiry-
-minValidity<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&
-leaseExpiry(clock2,sent,{...granted,validity:granted.holdFor});return{lockId,token,slot,expiry,holdEnd}}var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
+message.slots=slots;return message}var isHeldByCopy=response=>response.contended?.heldBySameRequest===true;function parseContended(requestedName,{owner="",reason="",
+name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||requestedName,
+owner,reason,...times})}function parseGrant(clock2,sent,granted,minValidity){const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!==
+"string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a valid grant nor a holder; check tha\\
+t the address is a redlockd proxy")}const expiry=leaseExpiry(clock2,sent,granted);if(expiry-minValidity<=clock2.now())throw new import_error_classes.Unavailable(
+"the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(clock2,sent,{...granted,validity:granted.holdFor});
+return{lockId,token,slot,expiry,holdEnd}}var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
 max);return delay*(.5+Math.random()/2)}var Semaphore=class{#free;#front=[];#back=[];constructor(permits){this.#free=permits}async run(work){if(this.#free>0)this.#free--;else
 await new Promise(enter=>this.#back.push(enter));try{return await work()}finally{this.addPermit()}}addPermit(){if(this.#front.length===0&&this.#back.length>0)this.#front=
 this.#back.splice(0).reverse();if(this.#free>=0&&this.#front.length>0)this.#front.pop()?.();else this.#free++}removePermit(){this.#free--}};var isFinal=error=>[
@@ -177,41 +178,43 @@ let wasSent=false;const onUnanswered=late=>{wasSent=true;late.catch(()=>{})};try
 call(proxy,"Release",message,{onUnanswered},lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCO\\
 ME_NOT_HELD"){onNotHeld?.();return wasHeld&&(mayHaveReleased||clock2.now()>=expiry)}throw new import_error_classes.Unavailable("the release response has no outc\\
 ome; check that the address is a redlockd proxy")}catch(error){const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=
-true;throw error}};return proxies2.retry(attempt,{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd),previous})}var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId;#previous;#attempt=0;#wasContended=false;#firstSent;#ttlError;#expectsTtlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation,previous){
+true;throw error}};return proxies2.retry(attempt,{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd),previous})}var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId;#previous;#attempt=0;#wasContended=false;#hasRetriedCopy=false;#firstSent;#ttlError;#expectsTtlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation,previous){
 this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait;this.#lane=context2.batcher.lanes.find(
 spec.name);this.#requestId=previous?.requestId??newRequestId();this.#previous=previous;this.#expectsTtlError=spec.isFixed&&spec.firstTtl>spec.ttl&&context2.refusedTtl.
-covers(spec.firstTtl);if(!previous)return;this.#attempt=1;this.#waitDeadline-=Math.max(previous.waited??0,previous.failure?.details.isTimeout?CALL_TIMEOUT:0);if(previous.
-mayHaveRun)this.#unanswered.set(context2.proxies.at(previous.proxy),Promise.resolve(false))}withdraw(response){for(const[proxy,isAnswered]of this.#unanswered){if(response)
-this.#releaseUnwanted(proxy,response);else this.#context.cleanup.add(this.#abandon(proxy,isAnswered))}}async acquire(){try{return await this.#waitForGrant()}catch(error){
-this.withdraw();throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>
-clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation,previous:this.#previous};
-const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;this.#previous=void 0;this.#wasContended=
-true;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>
-0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();if(turn)await turn;const{
-sent,response}=await this.#send(proxy,false);const{name,notice}=this.#spec;if(response.contended)return{sent,proxy,error:parseContended(name,response.contended)};
-try{const{lockId,token,slot,expiry,holdEnd}=parseGrant(this.#context.clock,sent,response.granted??{},notice);return{name,lockId,token,slot,expiry,holdEnd,sent,proxy}}catch(error){
-this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(proxy,
-now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,isAbandon);
-const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};
-const canBatch=this.#spec.wait===0||this.#spec.isFixed&&wait>0&&this.#attempt===1;try{if(isAbandon||!canBatch)return await proxy.call("Acquire",message,options);
-const reply=await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane);if(wait===0||!reply.response.mustQueue)return reply}catch(error){this.#adaptOrThrow(
-error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===void 0)return proxy.hasIdleConnection;
-return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{ttl,atMostEvery}=this.#spec;const message=firstRequest(this.#spec,this.#requestId);message.
-attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;if(isHold)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),
-ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==
-void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>
-0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){
-const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.
-holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&error instanceof
-import_error_classes.Invalid){this.#expectsTtlError=false;this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(
-\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#watchLateResponse(proxy,late){
-const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.
-set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,
+covers(spec.firstTtl);if(!previous)return;this.#attempt=1;this.#hasRetriedCopy=previous.isHeldByCopy??false;this.#waitDeadline-=Math.max(previous.waited??0,previous.
+failure?.details.isTimeout?CALL_TIMEOUT:0);if(previous.mayHaveRun)this.#unanswered.set(context2.proxies.at(previous.proxy),Promise.resolve(false))}withdraw(response){
+for(const[proxy,isAnswered]of this.#unanswered){if(response)this.#releaseUnwanted(proxy,response);else this.#context.cleanup.add(this.#abandon(proxy,isAnswered))}}async acquire(){
+try{return await this.#waitForGrant()}catch(error){this.withdraw();throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;
+let first;for(;;){const semaphore=this.#waitDeadline>clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,
+cancellation:this.#cancellation,previous:this.#previous};const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;
+first=result.proxy;this.#previous=void 0;this.#wasContended=true;if(result.isHeldByCopy)this.#unanswered.set(result.proxy,Promise.resolve(false));if(result.isHeldByCopy&&
+!this.#hasRetriedCopy){this.#hasRetriedCopy=true;continue}const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+
+delay>=this.#waitDeadline)throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){
+const turn=proxy.pace();if(turn)await turn;const{sent,response}=await this.#send(proxy,false);const{name,notice}=this.#spec;if(response.contended)return{sent,proxy,
+isHeldByCopy:isHeldByCopy(response),error:parseContended(name,response.contended)};try{const{lockId,token,slot,expiry,holdEnd}=parseGrant(this.#context.clock,sent,
+response.granted??{},notice);return{name,lockId,token,slot,expiry,holdEnd,sent,proxy}}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){
+for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(proxy,now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?0:Math.min(Math.ceil(Math.
+max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?
+void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};const canBatch=this.#spec.wait===0||this.#spec.isFixed&&wait>0&&this.#attempt===
+1;try{if(isAbandon||!canBatch)return await proxy.call("Acquire",message,options);const reply=await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane);
+if(wait===0||!reply.response.mustQueue)return reply}catch(error){this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.
+proxies.size>1)return false;if(this.#firstSent===void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{
+ttl,atMostEvery}=this.#spec;const message=firstRequest(this.#spec,this.#requestId);message.attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;
+if(isHold)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.
+ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
+const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
+now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.
+includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=
+error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&error instanceof import_error_classes.Invalid){this.#expectsTtlError=false;
+this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; u\\
+pgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#watchLateResponse(proxy,late){const isAnswered=late.
+then(({response})=>{this.#releaseUnwanted(proxy,response);return!isHeldByCopy(response)},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.set(
+proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,
 proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,
-until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),options)}#releaseUnwanted(proxy,{
-granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.
-lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes(
-"LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>{let{response}=await this.#send(at,true);if(isHeldByCopy(response))({response}=await this.#send(
+at,true));this.#releaseUnwanted(at,response)},options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;
+cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field===
+"holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();

@@ -33,6 +33,13 @@ export function firstRequest(spec, requestId) {
 }
 
 /**
+ * Returns whether the holder is a copy of the request, which a gateway has sent twice. A higher
+ * attempt takes over that lease.
+ * @param {Message} response
+ */
+export const isHeldByCopy = (response) => response.contended?.heldBySameRequest === true;
+
+/**
  * Returns the error for a `contended` response.
  * @param {string} requestedName
  * @param {Message} contended

@@ -2,7 +2,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { MAX_REQUEST_WAIT, firstRequest, newRequestId, parseContended, parseGrant } from "./acquire-messages.js";
+import { MAX_REQUEST_WAIT, firstRequest, isHeldByCopy, newRequestId, parseContended, parseGrant } from "./acquire-messages.js";
 import { Invalid } from "./errors.js";
 import { RETRY_TIMEOUT, backoff } from "./failover.js";
 import { CALL_TIMEOUT } from "./proxy.js";
@@ -36,6 +36,7 @@ export class AcquireRequest {
   #previous;
   #attempt = 0;
   #wasContended = false;
+  #hasRetriedCopy = false;
   /** @type {number | undefined} */
   #firstSent;
   /**
@@ -51,8 +52,8 @@ export class AcquireRequest {
    */
   #unsupportedFields = [];
   /**
-   * The proxies with attempts that got no response in time. Each promise resolves to whether all of
-   * those attempts got a late response.
+   * The proxies with attempts that got no response in time, or whose copy holds the lock. Each promise
+   * resolves to whether the results of all those attempts have arrived since.
    * @type {Map<RedlockProxy, Promise<boolean>>}
    */
   #unanswered = new Map();
@@ -75,6 +76,7 @@ export class AcquireRequest {
     if (!previous) return;
 
     this.#attempt = 1;
+    this.#hasRetriedCopy = previous.isHeldByCopy ?? false;
     this.#waitDeadline -= Math.max(previous.waited ?? 0, previous.failure?.details.isTimeout ? CALL_TIMEOUT : 0);
     if (previous.mayHaveRun) this.#unanswered.set(context.proxies.at(previous.proxy), Promise.resolve(false));
   }
@@ -114,19 +116,25 @@ export class AcquireRequest {
       first = result.proxy;
       this.#previous = undefined;
       this.#wasContended = true;
+      if (result.isHeldByCopy) this.#unanswered.set(result.proxy, Promise.resolve(false));
+      if (result.isHeldByCopy && !this.#hasRetriedCopy) {
+        this.#hasRetriedCopy = true;
+        continue;
+      }
+
       const delay = clock.now() - result.sent >= MIN_QUEUED_TIME ? 0 : backoff(result.error.retryAfter);
       if (clock.now() + delay >= this.#waitDeadline) throw result.error;
       if (delay > 0) await sleep(delay, undefined, { signal: this.#cancellation.signal });
     }
   }
 
-  /** @type {(proxy: RedlockProxy) => Promise<Grant | { sent: number, proxy: RedlockProxy, error: ReturnType<typeof parseContended> }>} */
+  /** @type {(proxy: RedlockProxy) => Promise<Grant | { sent: number, proxy: RedlockProxy, isHeldByCopy: boolean, error: ReturnType<typeof parseContended> }>} */
   async #tryAcquire(proxy) {
     const turn = proxy.pace();
     if (turn) await turn;
     const { sent, response } = await this.#send(proxy, false);
     const { name, notice } = this.#spec;
-    if (response.contended) return { sent, proxy, error: parseContended(name, response.contended) };
+    if (response.contended) return { sent, proxy, isHeldByCopy: isHeldByCopy(response), error: parseContended(name, response.contended) };
     try {
       const { lockId, token, slot, expiry, holdEnd } = parseGrant(this.#context.clock, sent, response.granted ?? {}, notice);
       return { name, lockId, token, slot, expiry, holdEnd, sent, proxy };
@@ -226,7 +234,7 @@ export class AcquireRequest {
   #watchLateResponse(proxy, late) {
     const isAnswered = late.then(({ response }) => {
       this.#releaseUnwanted(proxy, response);
-      return true;
+      return !isHeldByCopy(response);
     }, (error) => Boolean(failureDetails(error).isResponse));
     this.#unanswered.set(proxy, Promise.all([this.#unanswered.get(proxy) ?? true, isAnswered]).then((all) => all.every(Boolean)));
   }
@@ -241,7 +249,11 @@ export class AcquireRequest {
     const { cleanup, clock, proxies, semaphores } = this.#context;
     if (await cleanup.waitFor(isAnswered, ABANDON_DELAY)) return;
     const options = { semaphore: semaphores.calls, first: proxy, until: clock.now() + RETRY_TIMEOUT };
-    await proxies.retry(async (at) => this.#releaseUnwanted(at, (await this.#send(at, true)).response), options);
+    await proxies.retry(async (at) => {
+      let { response } = await this.#send(at, true);
+      if (isHeldByCopy(response)) ({ response } = await this.#send(at, true));
+      this.#releaseUnwanted(at, response);
+    }, options);
   }
 
   /** @type {(proxy: RedlockProxy, response: Message) => void} */

@@ -49,6 +49,8 @@ export interface FirstAttempt {
   proxy: number;
   /** Whether the attempt may have acquired or released the lock. */
   mayHaveRun: boolean;
+  /** Whether a copy of the attempt holds the lock. */
+  isHeldByCopy?: boolean;
   requestId?: string;
   /** The part of an acquire's wait that has passed, in milliseconds. */
   waited?: number;

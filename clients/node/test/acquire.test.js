@@ -111,6 +111,19 @@ test("a cancelled request that gets a response is not abandoned", async () => {
   assert.deepEqual([sent("attempt"), releasedIds()], [[1], ["rl1_late"]]);
 });
 
+test("a cancelled request whose copy holds the lock is abandoned", async () => {
+  const heldByCopy = () => sim.sleep(300).then(() => ({ contended: { heldBySameRequest: true } }));
+  await cancelled({}, { Acquire: ({ abandon }) => (abandon ? granted({ lockId: "rl1_found" }) : heldByCopy()) });
+  await sim.advance(5_000);
+  assert.deepEqual([sent("abandon"), releasedIds()], [[undefined, true], ["rl1_found"]]);
+});
+
+test("a request whose copy always holds the lock is retried once, and so is its abandon request", async () => {
+  await assert.rejects(acquire({}, { Acquire: () => ({ contended: { heldBySameRequest: true } }) }), { name: "Contended" });
+  await sim.advance(30_000);
+  assert.deepEqual(sent("abandon"), [undefined, undefined, true, true]);
+});
+
 test("with an older proxy, a grant at the end of a cancelled wait is released", async () => {
   const late = () => sim.sleep(9_000).then(() => granted({ lockId: "rl1_late" }));
   await cancelled({}, { Acquire: ({ abandon, wait }) => (abandon ? invalidField("abandon") : wait ? late() : { contended: {} }) });

@@ -13,6 +13,7 @@ import { ExecutionError, Redlock } from "./redlock/packages.js";
 import { certificate, client, failure, folder, mock, script, until } from "./support.js";
 
 const NOT_HELD = { outcome: "RELEASE_OUTCOME_NOT_HELD" };
+const HELD_BY_COPY = { contended: { heldBySameRequest: true } };
 /** Code that blocks the event loop until standard input closes. */
 const BLOCK = "fs.readFileSync(0);";
 
@@ -102,6 +103,29 @@ for (const [fault, Acquire] of Object.entries({ "a timeout": () => HANG, "an err
     assert.equal(second.message.requestId, first.message.requestId);
   });
 }
+
+test("the worker takes over the lease of a copy, in a single call and in a batch", async (t) => {
+  for (const names of [["a"], ["a", "b"]]) {
+    const proxy = await proxyWith(t, { Acquire: () => HELD_BY_COPY });
+    const locks = await busyClient(t, [proxy]);
+
+    const [token] = await Promise.all(names.map((name) => locks.using(name, (lease) => lease.token)));
+
+    const [first, second] = acquires(proxy);
+    assert.ok(token > 1);
+    assert.equal(second.message.requestId, first.message.requestId);
+  }
+});
+
+test("a direct attempt counts towards the one retry for a copy", async (t) => {
+  const proxy = await proxyWith(t);
+  const locks = await busyClient(t, [proxy]);
+  proxy.handlers.Acquire = (message) => (message.attempt <= 2 ? HELD_BY_COPY : grant(message));
+
+  await assert.rejects(locks.lock("a"), Contended);
+
+  await until("the release", () => callsFor(proxy, "Release", "a/3").length > 0);
+});
 
 test("a waiter's first attempt is a direct batch, and the worker continues its wait", async (t) => {
   const proxy = await proxyWith(t, { Acquire: () => ({ contended: {} }) });

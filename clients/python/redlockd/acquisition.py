@@ -52,7 +52,7 @@ class Acquisition:
         self._started = clock.now()
         #: The time after which the latest attempt can no longer get a response.
         self._response_deadline = 0.0
-        #: The proxy of each attempt that was sent but whose result is unknown.
+        #: The proxy of each sent attempt whose result is unknown, or whose copy holds the lock.
         self._unresolved: dict[int, Proxy] = {}
         #: The cancelled attempts whose connections are still being read.
         self._lingering: set[int] = set()
@@ -86,7 +86,7 @@ class Acquisition:
         wait_deadline = self._started + self._request.wait
         failover = Failover(manager.proxies)
         early_refusals = 0
-        was_contended = False
+        was_contended = has_retried_copy = False
         failing_since = math.inf
         while True:
             proxy, began = failover.next(), clock.now()
@@ -105,11 +105,15 @@ class Acquisition:
                 continue
             if isinstance(outcome, LeaseState):
                 return outcome
-            if clock.now() >= wait_deadline:
-                raise outcome
             was_contended = True
             failing_since = math.inf
             failover = Failover(manager.proxies, proxy)
+            # A refused attempt is unresolved if its copy holds the lock. A retry takes that over.
+            if self._attempt in self._unresolved and not has_retried_copy:
+                has_retried_copy = True
+                continue
+            if clock.now() >= wait_deadline:
+                raise outcome
             # The next slice of a wait follows at once, so that the caller keeps its queue position.
             if not wait or clock.now() - began < min(wait / 2, 1.0):
                 early_refusals += 1
@@ -141,6 +145,8 @@ class Acquisition:
         finally:
             self._manager.waiters.discard(self)
         try:
+            if _is_held_by_copy(response):
+                self._unresolved[self._attempt] = proxy
             if "contended" in response:
                 return _parse_contended(response["contended"], self._request)
             state = _parse_grant(response["granted"], self._request, sent, self._manager.proxies.index(proxy))
@@ -202,7 +208,7 @@ class Acquisition:
     async def _read_late(self, proxy: Proxy, connection: Connection, attempt: int, deadline: float) -> None:
         """Releases the lease that a cancelled attempt may still be granted."""
         response = await proxy.receive_late(connection, deadline)
-        if response is not None:
+        if response is not None and not _is_held_by_copy(response):
             self._manager.release_unwanted(proxy, response)
             del self._unresolved[attempt]
         self._lingering.discard(attempt)
@@ -228,6 +234,8 @@ class Acquisition:
     async def _abandon_at(self, proxy: Proxy) -> None:
         self._unsupported_fields.clear()
         _, response = await self._send(proxy, {"abandon": True}, 0.0)
+        if _is_held_by_copy(response):
+            _, response = await self._send(proxy, {"abandon": True}, 0.0)
         self._manager.release_unwanted(proxy, response)
 
 
@@ -248,6 +256,12 @@ def _is_unknown_hold(error: Invalid) -> bool:
     if error._field == "mode":
         return "LOCK_MODE_HOLD" not in str(error)
     return error._field == "holdFor" and "unknown" in str(error)
+
+
+def _is_held_by_copy(response: Message) -> bool:
+    """Returns whether the holder is a copy of the request, which a gateway has sent twice."""
+    contended = response.get("contended")
+    return isinstance(contended, dict) and contended.get("heldBySameRequest") is True
 
 
 def _parse_contended(other: Message, request: LockRequest) -> Contended:

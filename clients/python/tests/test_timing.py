@@ -22,6 +22,7 @@ GRANTED = {"granted": {"lockId": "rl1_secret", "fencingToken": "7", "validity": 
 HANG: Reply = 3_600, {}
 NO_QUORUM: Reply = 0, {"code": "unavailable", "message": "no quorum"}
 CONTENDED: Message = {"contended": {"owner": "other"}}
+HELD_BY_COPY: Message = {"contended": {"heldBySameRequest": True}}
 DEFAULTS: dict[str, Reply | list[Reply]] = {
     "Acquire": (0, GRANTED),
     "Renew": (0, {"renewed": {"validity": "3s"}}),
@@ -331,6 +332,19 @@ class Cancellation(TimingTestCase):
         self.cancel_after_one_second((1.5, GRANTED))
         self.advance(5)
         self.assertEqual((self.times("first", "Acquire"), self.times("first", "Release")), ([0], [1.5]))
+
+    def test_late_refusal_by_a_copy_is_abandoned(self) -> None:
+        self.cancel_after_one_second((1.5, HELD_BY_COPY), (0, GRANTED))
+        self.advance(5)
+        self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, True])
+        self.assertEqual(len(self.messages("Release")), 1)
+
+    def test_refusals_by_copies_are_retried_once(self) -> None:
+        self.first["Acquire"] = (0, HELD_BY_COPY)
+        with self.assertRaises(Contended):
+            self.acquire()
+        self.advance(30)
+        self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, False, True, True])
 
     def test_late_grant_of_an_older_proxy_is_released(self) -> None:
         self.cancel_after_one_second((9, GRANTED), rejected("abandon"), (0, CONTENDED))

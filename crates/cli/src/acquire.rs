@@ -141,6 +141,7 @@ pub(crate) async fn send_acquire(
         continues_at: None,
     };
     let mut proxy = 0;
+    let mut has_retried_copy = false;
 
     loop {
         let (index, response) = client
@@ -150,6 +151,11 @@ pub(crate) async fn send_acquire(
             .await?;
 
         match response.outcome {
+            // A higher attempt takes over the lease of a copy of this request.
+            Some(Outcome::Contended(by)) if by.held_by_same_request && !has_retried_copy => {
+                proxy = index;
+                has_retried_copy = true;
+            }
             Some(Outcome::Contended(_)) if acquire.should_continue() => {
                 proxy = index;
                 acquire.slice = WAIT_SLICE;

@@ -4,7 +4,7 @@
 
 import { scheduler } from "node:timers/promises";
 
-import { MAX_REQUEST_WAIT, firstRequest, newRequestId, parseContended, parseGrant } from "../acquire-messages.js";
+import { MAX_REQUEST_WAIT, firstRequest, isHeldByCopy, newRequestId, parseContended, parseGrant } from "../acquire-messages.js";
 import { readToken } from "../credentials.js";
 import { Deadline } from "../deadline.js";
 import { Invalid, serializeError } from "../errors.js";
@@ -253,6 +253,7 @@ export class DirectCalls {
   /** @type {(call: AcquireCall, proxy: number, sent: number, response: Message) => AnnouncedGrant | void} */
   #onAcquireResponse(call, proxy, sent, response) {
     if (response.mustQueue) return this.#handOver(call, { proxy, mayHaveRun: false });
+    if (isHeldByCopy(response)) return this.#handOver(call, { proxy, mayHaveRun: true, isHeldByCopy: true });
 
     const { name, firstTtl: ttl, notice, isFixed } = call.spec;
     let grant;

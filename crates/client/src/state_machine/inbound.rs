@@ -362,7 +362,9 @@ impl LockStateMachine {
 
     fn on_contended(&mut self, now: Instant, response: proto::SessionContended) {
         let Some(id) = self.pending_acquire(response.acquire) else { return };
-        let contended = Contended::from(response.contended.unwrap_or_default());
+        let contended = response.contended.unwrap_or_default();
+        let is_held_by_copy = contended.held_by_same_request;
+        let contended = Contended::from(contended);
         let retry_at = now + self.retry_delay(Some(contended.retry_after));
 
         let Some(entry) = self.entries.get_mut(&id) else { return };
@@ -373,6 +375,10 @@ impl LockStateMachine {
         let error = AcquireError::Contended(contended);
         let deadline = entry.options.wait_deadline;
 
+        if is_held_by_copy && entry.progress.on_held_by_copy() {
+            // A higher attempt takes over the copy's lease.
+            return self.retry(id, None, error.to_string());
+        }
         if entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now) {
             // Any delay would let a later waiter pass.
             return self.retry(id, None, error.to_string());

@@ -84,8 +84,13 @@ struct AcquireProgress {
     uses_long_hold: bool,
     /// Whether the lock might have been granted without this client's knowledge.
     ///
-    /// Set if the session broke before the proxy answered an acquire request.
+    /// Set if the session broke before the proxy answered an acquire request, or if a copy of the
+    /// request holds the lock.
     is_in_doubt: bool,
+    /// Whether a request was retried because its copy held the lock.
+    has_retried_copy: bool,
+    /// Whether a request with `abandon` was retried because its copy held the lock.
+    has_retried_abandon_copy: bool,
     /// Whether the latest request has `abandon`.
     is_abandoning: bool,
     /// The error with which a proxy first rejected the `at_most_every` period.
@@ -96,6 +101,21 @@ struct AcquireProgress {
     /// The number of transient errors since a proxy last served a request. Each one doubles the
     /// retry delay.
     failures: u32,
+}
+
+impl AcquireProgress {
+    /// Records that a copy of the latest request holds the lock. Returns whether to retry at once.
+    fn on_held_by_copy(&mut self) -> bool {
+        if self.is_abandoning {
+            let is_first = !std::mem::replace(&mut self.has_retried_abandon_copy, true);
+            // Doubt would repeat the request until its retry timeout.
+            self.is_in_doubt = is_first;
+            return is_first;
+        }
+
+        self.is_in_doubt = true;
+        !std::mem::replace(&mut self.has_retried_copy, true)
+    }
 }
 
 /// A protocol violation by the proxy. The session must be abandoned.

@@ -81,3 +81,42 @@ fn a_shutdown_waits_only_briefly_to_abandon_a_plain_lock() {
     harness.advance_time(ABANDON_TIMEOUT_AT_CLOSE);
     assert!(harness.machine.is_settled());
 }
+
+/// Refuses each acquire request because its copy holds the lock. Returns their `abandon` fields.
+fn refuse_as_held_by_copy(harness: &mut Harness, mut seq: u64) -> Vec<bool> {
+    let mut abandons = Vec::new();
+    loop {
+        let contended = Some(proto::Contended { held_by_same_request: true, ..Default::default() });
+        let refusal = proto::SessionContended { acquire: seq, contended };
+        harness.receive(seq, ProxyMessage::Contended(refusal));
+        if harness.machine.is_idle() {
+            return abandons;
+        }
+
+        let (next, acquire) = harness.expect_acquire();
+        seq = next;
+        abandons.push(acquire.request.unwrap().abandon);
+        assert!(abandons.len() < 10, "the retries do not end");
+    }
+}
+
+#[test]
+fn refusals_by_copies_are_retried_once_and_then_abandoned() {
+    let mut harness = Harness::connected(false);
+    let (_, mut reply) = harness.acquire(harness.options(Duration::ZERO));
+    let (seq, _) = harness.expect_acquire();
+
+    assert_eq!(refuse_as_held_by_copy(&mut harness, seq), [false, true, true]);
+    assert!(matches!(reply.try_recv().unwrap(), Err(AcquireError::Contended(_))));
+}
+
+#[test]
+fn a_cancelled_acquire_whose_copy_holds_the_lock_is_abandoned() {
+    let mut harness = Harness::connected(false);
+    let (id, _reply) = harness.acquire(harness.options(ms(60_000)));
+    let (seq, _) = harness.expect_acquire();
+    harness.machine.release(harness.now, id, None);
+    harness.expect_one_message();
+
+    assert_eq!(refuse_as_held_by_copy(&mut harness, seq), [true, true]);
+}

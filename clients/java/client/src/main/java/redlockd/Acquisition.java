@@ -39,6 +39,7 @@ final class Acquisition {
 
   private boolean isReplacing;
   private boolean wasContended;
+  private boolean hasRetriedCopy;
   private long startedAt;
   private Proxy proxy;
   private CompletableFuture<Reply<AcquireResponse>> call;
@@ -187,7 +188,15 @@ final class Acquisition {
   private void onContended(Contended details, boolean hasWaited) {
     errors.clear();
     wasContended = true;
-    if (waitLeft() <= 0) {
+    if (details.getHeldBySameRequest()) {
+      unanswered.add(proxy);
+    }
+
+    if (details.getHeldBySameRequest() && !hasRetriedCopy) {
+      // A higher attempt takes over the lease of a copy of this request.
+      hasRetriedCopy = true;
+      attempt();
+    } else if (waitLeft() <= 0) {
       String name = details.getName().isEmpty() ? request.getName() : details.getName();
       fail(new ContendedException(name, details));
     } else if (hasWaited) {
@@ -261,11 +270,12 @@ final class Acquisition {
    * that proxy fails, any other can still release the lock.
    */
   private CompletableFuture<Boolean> abandon(Proxy at) {
-    return ring.call(
-            at,
-            LockServiceGrpc.getAcquireMethod(),
-            () -> prepareNextAttempt().setAbandon(true).build(),
-            response -> response.hasGranted() || response.hasContended())
+    return sendAbandon(at)
+        .thenCompose(
+            reply ->
+                reply.response().getContended().getHeldBySameRequest()
+                    ? sendAbandon(reply.proxy())
+                    : CompletableFuture.completedFuture(reply))
         .thenCompose(
             reply -> {
               Granted granted = reply.response().getGranted();
@@ -274,5 +284,13 @@ final class Acquisition {
                   ? ring.discard(reply.proxy(), granted.getLockId(), expiry)
                   : CompletableFuture.completedFuture(false);
             });
+  }
+
+  private CompletableFuture<Reply<AcquireResponse>> sendAbandon(Proxy at) {
+    return ring.call(
+        at,
+        LockServiceGrpc.getAcquireMethod(),
+        () -> prepareNextAttempt().setAbandon(true).build(),
+        response -> response.hasGranted() || response.hasContended());
   }
 }
