@@ -188,17 +188,18 @@ content-type: application/json\r
 `;const head=`POST ${checkPrintable("path",path)}${this.#fixedHead}${authorization}${timeout}${headers}`;return()=>{const text=typeof body==="string"?body:body();
 return`${head}content-length: ${Buffer.byteLength(text)}\r
 \r
-${text}`}}};var CALL_TIMEOUT=2e3;var PROXY_TIMEOUT=CALL_TIMEOUT-200;var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\r\n";var METHOD_PATHS={Acquire:"/redlock.v1.LockSe\
+${text}`}}};var RECONNECT_INTERVAL=1e3;var CALL_TIMEOUT=2e3;var PROXY_TIMEOUT=CALL_TIMEOUT-200;var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\r\n";var METHOD_PATHS={Acquire:"/redlock.v1.LockSe\
 rvice/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"/redlock.v1.LockService/\
 Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var extraHeaders=path=>path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"";var STATE={held:0,releaseQueued:1,releaseSent:2,released:3,taken:4};var LEASES_PER_PAGE=256;function newLeasePage(){const buffer=new SharedArrayBuffer(LEASES_PER_PAGE*
 (BigInt64Array.BYTES_PER_ELEMENT+1));const deadlines=new BigInt64Array(buffer,0,LEASES_PER_PAGE);return{deadlines,states:new Int8Array(buffer,deadlines.byteLength)}}
-var advance=({states,index},state)=>Atomics.compareExchange(states,index,state-1,state)===state-1;var import_node_timers2=__toESM(require("node:timers"),1);var import_promises=require("node:timers/promises");var{setTimeout:setTimeout3,clearTimeout:clearTimeout3}=import_node_timers2.default;var MAX_IDLE_PERIODS=3;var DirectConnection=class{#connection;#encoder;#timer;#idlePeriods=0;#isBusy=false;#isRetired=false;#onTimeout=()=>{};constructor(address2,credentials){
+var advance=({states,index},state)=>Atomics.compareExchange(states,index,state-1,state)===state-1;var import_node_timers2=__toESM(require("node:timers"),1);var import_promises=require("node:timers/promises");var{setTimeout:setTimeout3,clearTimeout:clearTimeout3}=import_node_timers2.default;var MAX_IDLE_PERIODS=3;var DirectConnection=class{#connection;#encoder;#timer;#idlePeriods=0;#isBusy=false;#isRetired=false;#unservedSince;#onTimeout=()=>{};constructor(address2,credentials){
 const target=route(address2);this.#encoder=new RequestEncoder(target.authority);this.#connection=new HttpConnection(target,credentials,()=>{});this.#timer=setTimeout3(
 ()=>this.#onTimer(),CALL_TIMEOUT).unref()}get isOpen(){return this.#connection.isOpen}get hasConnected(){return this.#connection.hasConnected}get isReady(){return!this.#isBusy&&
 this.hasConnected&&this.isOpen}post(path,token,body,onOutcome){this.#isBusy=true;this.#idlePeriods=0;this.#timer.refresh();const exchange=this.#connection.send(
 this.#encoder.prepare(path,token,body,PROXY_TIMEOUT,extraHeaders(path)),outcome=>{this.#isBusy=false;if(this.#isRetired)this.destroy();onOutcome(outcome)});this.#onTimeout=
-()=>{exchange.close(CALL_TIMEOUT);onOutcome(withFailureDetails(new import_error_classes.Unavailable("the request timed out"),{isTimeout:true}))}}retire(){this.#isRetired=
-true;if(!this.#isBusy)this.destroy()}destroy(){clearTimeout3(this.#timer);this.#connection.destroy()}async#onTimer(){this.#idlePeriods++;await import_promises.scheduler.
+()=>{exchange.close(CALL_TIMEOUT);onOutcome(withFailureDetails(new import_error_classes.Unavailable("the request timed out"),{isTimeout:true}))}}recordResult(isServed,sent,now){
+this.#unservedSince=isServed?void 0:this.#unservedSince??sent;if(this.#unservedSince!==void 0&&now-this.#unservedSince>=RECONNECT_INTERVAL)this.retire()}retire(){
+this.#isRetired=true;if(!this.#isBusy)this.destroy()}destroy(){clearTimeout3(this.#timer);this.#connection.destroy()}async#onTimer(){this.#idlePeriods++;await import_promises.scheduler.
 yield();if(this.#idlePeriods===0)return;if(this.#isBusy)this.#onTimeout();else if(this.isReady&&this.#idlePeriods<MAX_IDLE_PERIODS)this.#timer.refresh();else this.
 destroy()}};var MAX_CONNECTIONS=8;var OFFER_TIMEOUT=5e3;var FAILURE_PAUSE=5e3;var MIN_OFFERS=8;var DirectPool=class{proxy=0;#settings;#clock;#connections=[];#offers=0;#offeredUntil=0;#pausedUntil=0;constructor(settings,clock){
 this.#settings=settings;this.#clock=clock}offer(proxy){const now=this.#clock.now();if(now<this.#pausedUntil)return;const wasIdle=now>this.#offeredUntil&&!this.#connections.
@@ -209,13 +210,13 @@ this.pause();return}this.#connections=this.#connections.filter(({isOpen})=>isOpe
 new DirectConnection(this.#settings.servers[this.proxy],this.#settings.credentials))}catch{this.pause()}}#reset(){this.#offers=0;for(const connection of this.#connections.
 splice(0))connection.retire()}};var{nextTick}=process;var MAX_BATCH_CALLS=32;var MIN_TTL=1e3;function isPlain({ttl,slots,atMostEvery,atMostFor,shared,and,subtree,owner,reason=""}){const isExclusive=slots===
 1&&!shared&&and===void 0&&subtree===void 0;const hasHoldLimit=atMostEvery>0||atMostFor<Infinity;return isExclusive&&!hasHoldLimit&&ttl>=MIN_TTL&&typeof owner===
-"string"&&typeof reason==="string"}var kind=call=>"spec"in call?"acquire":"release";var isSingle=calls=>calls.length===1&&!calls[0].request.wait;function encode(calls){
-if(isSingle(calls))return{path:METHOD_PATHS["spec"in calls[0]?"Acquire":"Release"],message:calls[0].request};const items=calls.map(call=>"spec"in call?{acquire:call.
-request}:{release:call.request});return{path:CALL_BATCH_PATH,message:{calls:items}}}function decode(calls,outcome,token){if(!("status"in outcome))return calls.map(
-()=>outcome instanceof Error?outcome:new Error(String(outcome)));const requests=calls.map(({request})=>request);try{if(isSingle(calls))return[decodeResponse(outcome,
-requests,token)];const{results}=decodeBatchResponse(outcome,requests,token);return calls.map((call,index)=>results[index]instanceof Error?results[index]:results[index][kind(
-call)]??{mustQueue:results[index].mustQueue})}catch(error){const isRejected=!isSingle(calls)&&(error instanceof import_error_classes.Invalid||failureDetails(error).
-isMethodRejected);return isRejected?void 0:calls.map(()=>error)}}var DirectCalls=class{#clock;#tokenFile;#owner;#unsent;#inFlight=new Set;#page=newLeasePage();#nextIndex=0;#isClosed=false;#onDrained=()=>{};constructor(settings,clock,owner){
+"string"&&typeof reason==="string"}var kind=call=>"spec"in call?"acquire":"release";var mustQueue=result=>!(result instanceof Error)&&Boolean(result.mustQueue);
+var isSingle=calls=>calls.length===1&&!calls[0].request.wait;function encode(calls){if(isSingle(calls))return{path:METHOD_PATHS["spec"in calls[0]?"Acquire":"Rel\
+ease"],message:calls[0].request};const items=calls.map(call=>"spec"in call?{acquire:call.request}:{release:call.request});return{path:CALL_BATCH_PATH,message:{calls:items}}}
+function decode(calls,outcome,token){if(!("status"in outcome))return calls.map(()=>outcome instanceof Error?outcome:new Error(String(outcome)));const requests=calls.
+map(({request})=>request);try{if(isSingle(calls))return[decodeResponse(outcome,requests,token)];const{results}=decodeBatchResponse(outcome,requests,token);return calls.
+map((call,index)=>results[index]instanceof Error?results[index]:results[index][kind(call)]??{mustQueue:results[index].mustQueue})}catch(error){const isRejected=!isSingle(
+calls)&&(error instanceof import_error_classes.Invalid||failureDetails(error).isMethodRejected);return isRejected?void 0:calls.map(()=>error)}}var DirectCalls=class{#clock;#tokenFile;#owner;#unsent;#inFlight=new Set;#page=newLeasePage();#nextIndex=0;#isClosed=false;#onDrained=()=>{};constructor(settings,clock,owner){
 this.pool=new DirectPool(settings,clock);this.#clock=clock;this.#tokenFile=settings.credentials.tokenFile;this.#owner=owner}acquire(id2,spec){const batch=this.#openBatch();
 if(!batch)return this.#owner.postAcquire(id2,spec);const call={id:id2,request:firstRequest(spec,newRequestId()),spec,startedAt:0};if(spec.wait>0){call.request.wait=
 formatDuration(Math.min(Math.ceil(spec.wait),MAX_REQUEST_WAIT));call.startedAt=this.#clock.now()}this.#add(batch,call)}release(task,lease){const batch=advance(lease,
@@ -223,32 +224,33 @@ STATE.releaseQueued)&&this.#openBatch();if(batch&&batch.proxy===lease.proxy)this
 post(task)}flush(){const batch=this.#unsent;if(!batch)return;this.#unsent=void 0;const token=this.#readToken();batch.calls=batch.calls.filter(call=>{const canSend=batch.
 connection.isReady&&("spec"in call||advance(call.lease,STATE.releaseSent));if(!canSend)this.#handOver(call);return canSend});if(batch.calls.length===0)return;const{
 path,message}=encode(batch.calls);const sent=this.#clock.now();this.#inFlight.add(batch);batch.connection.post(path,token,JSON.stringify(message),outcome=>{const results=decode(
-batch.calls,outcome,token);if(this.#inFlight.delete(batch))this.#deliver(batch,sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===
-0)this.#onDrained()})}async close(){if(this.#isClosed)return;this.#isClosed=true;this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)
-if("spec"in call)this.#withdraw(call,proxy)}if(this.#inFlight.size>0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{
-connection,calls,proxy}of this.#inFlight){connection.destroy();for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.
-clear()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.size===
-0)nextTick(()=>this.flush());import_promises2.scheduler.yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){
-if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({
-calls,proxy},sent,results){if(this.#nextIndex+calls.length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];
-const grants=[];calls.forEach((call,index)=>{const result=results?.[index];if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)
-return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);
-const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.id);grants.push(grant)});if(ids.length===0)return;const announcement={
-ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){
-results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){
-if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});if(isHeldByCopy(response))return this.#handOver(call,{proxy,mayHaveRun:true,isHeldByCopy:true});
-const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,
-response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,
-slot,expiry}=grant;const index=this.#nextIndex++;const direct={lockId,proxy,states:this.#page.states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,
-validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.floor(expiry),true]}const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,
-index});this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){
-const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});
-if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){
-const details=failureDetails(error);if("spec"in call&&call.spec.isFixed&&details.field==="ttl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="\
-spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){
-this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.
-min(this.#clock.now()-call.startedAt,call.spec.wait);this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({
-spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
+batch.calls,outcome,token);batch.connection.recordResult(!results?.every(mustQueue),sent,this.#clock.now());if(this.#inFlight.delete(batch))this.#deliver(batch,
+sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===0)this.#onDrained()})}async close(){if(this.#isClosed)return;this.#isClosed=true;
+this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)if("spec"in call)this.#withdraw(call,proxy)}if(this.#inFlight.size>
+0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{connection,calls,proxy}of this.#inFlight){connection.destroy();
+for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.clear()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;
+const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.size===0)nextTick(()=>this.flush());import_promises2.scheduler.yield().then(()=>this.
+flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){try{
+return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({calls,proxy},sent,results){if(this.#nextIndex+calls.length>
+LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];const grants=[];calls.forEach((call,index)=>{const result=results?.[index];
+if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(
+call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.
+id);grants.push(grant)});if(ids.length===0)return;const announcement={ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;
+this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof
+Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});
+if(isHeldByCopy(response))return this.#handOver(call,{proxy,mayHaveRun:true,isHeldByCopy:true});const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{
+if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,response.contended))});grant=parseGrant(this.#clock,sent,response.
+granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,slot,expiry}=grant;const index=this.#nextIndex++;const direct={
+lockId,proxy,states:this.#page.states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.
+floor(expiry),true]}const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,index});this.#owner.settle(call.id,{response:{name,token,slot,
+deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&
+outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});if(!advance(call.lease,STATE.released))this.#handOver(call);
+this.#owner.settle(call.id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){const details=failureDetails(error);if("spec"in
+call&&call.spec.isFixed&&details.field==="ttl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="spec"in call?!details.isResponse:!details.
+isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){this.pool.pause();this.#handOver(
+call,first)}#handOver(call,first){if("lease"in call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.min(this.#clock.now()-
+call.startedAt,call.spec.wait);this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({spec,request},proxy,response){
+this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
 return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
 watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs).on("uncaughtExceptionMonitor",recordUncaughtException);hooks.
 add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs).off("uncaughtExceptionMonitor",recordUncaughtException)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){

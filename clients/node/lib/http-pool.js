@@ -20,7 +20,7 @@ const IDLE_TIMEOUT = 15_000;
 /** The interval between checks for connections that have reached `IDLE_TIMEOUT`. */
 const IDLE_CHECK_INTERVAL = 1_000;
 /** The interval between attempts to replace a suspect connection, in milliseconds. */
-const RECONNECT_INTERVAL = 1_000;
+export const RECONNECT_INTERVAL = 1_000;
 
 export class HttpPool {
   #route;

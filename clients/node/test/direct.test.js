@@ -138,6 +138,32 @@ test("a waiter's first attempt is a direct batch, and the worker continues its w
   assert.equal(second.message.requestId, first.message.requestId);
 });
 
+test("a connection that serves no waiter is replaced, although the worker's connection works", async (t) => {
+  const proxy = await mock(t);
+  const locks = await busyClient(t, [proxy]);
+  // A proxy without a quorum responds like this to every acquire with a wait.
+  const withoutQuorum = new Set(proxy.calls.filter(isDirect).map(({ socket }) => socket));
+  proxy.handlers.CallBatch = ({ calls }, { socket }) => ({
+    results: calls.map(() => (withoutQuorum.has(socket) ? { mustQueue: {} } : { acquire: granted() })),
+  });
+
+  await until("a direct batch on a new connection", async () => {
+    await locks.using("a", { wait: 60_000 }, () => {});
+    return proxy.callsTo("CallBatch").some((call) => isDirect(call) && !withoutQuorum.has(call.socket));
+  });
+});
+
+test("a held lock replaces a connection at most once a second", async (t) => {
+  const proxy = await proxyWith(t, { Acquire: () => ({ contended: {} }) });
+  const locks = await busyClient(t, [proxy]);
+  const started = performance.now();
+
+  for (let count = 0; count < 30; count++) await locks.using("a", { wait: 60_000 }, () => {});
+
+  const connections = new Set(proxy.callsTo("CallBatch").map(({ socket }) => socket));
+  assert.ok(connections.size <= 2 + (performance.now() - started) / 1_000);
+});
+
 test("the drop-in's direct calls", async (t) => {
   const proxy = await mock(t);
   const redlock = new Redlock([{}], { stage: "redlockd", namespace: "shop", client: client([proxy]) });

@@ -51,6 +51,9 @@ export function isPlain({ ttl, slots, atMostEvery, atMostFor, shared, and, subtr
 /** @param {Call} call */
 const kind = (call) => ("spec" in call ? "acquire" : "release");
 
+/** @param {Message | Error} result */
+const mustQueue = (result) => !(result instanceof Error) && Boolean(result.mustQueue);
+
 /**
  * Returns whether calls need no `CallBatch`. In one, the proxy responds at once to an acquire that
  * may wait, and does not count a held lock as a refusal.
@@ -153,6 +156,7 @@ export class DirectCalls {
     this.#inFlight.add(batch);
     batch.connection.post(path, token, JSON.stringify(message), (outcome) => {
       const results = decode(batch.calls, outcome, token);
+      batch.connection.recordResult(!results?.every(mustQueue), sent, this.#clock.now());
       if (this.#inFlight.delete(batch)) this.#deliver(batch, sent, results);
       else this.#releaseLateGrants(batch, results);
       if (this.#inFlight.size === 0) this.#onDrained();

@@ -7,6 +7,7 @@ import { scheduler } from "node:timers/promises";
 import { route } from "../address.js";
 import { Unavailable } from "../errors.js";
 import { HttpConnection } from "../http-connection.js";
+import { RECONNECT_INTERVAL } from "../http-pool.js";
 import { RequestEncoder } from "../http-request.js";
 import { CALL_TIMEOUT, PROXY_TIMEOUT, extraHeaders } from "../proxy.js";
 import { withFailureDetails } from "../response.js";
@@ -27,6 +28,11 @@ export class DirectConnection {
   #idlePeriods = 0;
   #isBusy = false;
   #isRetired = false;
+  /**
+   * The send time of the first request in the current series of those that served no call.
+   * @type {number | undefined}
+   */
+  #unservedSince;
   #onTimeout = () => {};
 
   /**
@@ -65,6 +71,17 @@ export class DirectConnection {
       exchange.close(CALL_TIMEOUT);
       onOutcome(withFailureDetails(new Unavailable("the request timed out"), { isTimeout: true }));
     };
+  }
+
+  /**
+   * Records whether a request has served any call, and retires a connection that keeps serving none.
+   * `mustQueue` also comes from a proxy without a quorum, and behind a load balancer only a new
+   * connection reaches another proxy.
+   * @type {(isServed: boolean, sent: number, now: number) => void}
+   */
+  recordResult(isServed, sent, now) {
+    this.#unservedSince = isServed ? undefined : this.#unservedSince ?? sent;
+    if (this.#unservedSince !== undefined && now - this.#unservedSince >= RECONNECT_INTERVAL) this.retire();
   }
 
   /** Closes the connection as soon as it has no request. */
