@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use super::MembershipRecordState;
 use super::node::NodeMembership;
-use crate::nodes::membership_record::{IncarnationId, RecordedRecovery, RecoveryReason};
+use crate::nodes::membership_record::{
+    IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason,
+};
 use crate::quorum::NodeIndex;
 
 /// The progress of verifying that the cluster is new.
@@ -57,7 +59,9 @@ impl Bootstrap {
 
         let are_counters_checked = self.counter_is_unused.is_some()
             && nodes.iter().all(|node| node.process().has_no_counters.is_some());
-        if are_counters_checked && let Some(ids) = nodes.iter().map(initial_recovery_id).collect() {
+        // An unreachable node may have voted since its last reply.
+        let live_ids = nodes.iter().map(|node| initial_recovery_id(node.live_record()?));
+        if are_counters_checked && let Some(ids) = live_ids.collect() {
             debug_assert!(
                 nodes.iter().all(|node| node.connection().incarnations.is_none()),
                 "a cluster with a voting node is not new"
@@ -90,22 +94,25 @@ impl Bootstrap {
     }
 }
 
-/// Returns the ID of a reachable node's recovery, if it began because the node was empty.
-fn initial_recovery_id(node: &NodeMembership) -> Option<Arc<str>> {
-    let joining = node.live_record()?.joining.as_ref()?;
+/// Returns the ID of the recovery in `record`, if it began because the node was empty.
+fn initial_recovery_id(record: &MembershipRecord) -> Option<Arc<str>> {
+    let joining = record.joining.as_ref()?;
     match joining.because {
         RecoveryReason::Missing => Some(joining.mark.clone()),
         RecoveryReason::Restarted | RecoveryReason::Clock => None,
     }
 }
 
+/// Returns whether the node's last replies show earlier use. A timeout shows none.
 fn was_used(node: &NodeMembership) -> bool {
-    let has_used_record = match node.connection().record_state {
+    let process = node.process();
+    let has_used_record = match &node.connection().record_state {
         MembershipRecordState::Unread | MembershipRecordState::Absent => false,
         MembershipRecordState::Unreadable => true,
-        MembershipRecordState::Record(_) => initial_recovery_id(node).is_none(),
+        MembershipRecordState::Record(record) => {
+            record.run_id != process.run_id || initial_recovery_id(record).is_none()
+        }
     };
 
-    let process = node.process();
     has_used_record || process.has_no_counters == Some(false) || !process.block.text.is_empty()
 }
