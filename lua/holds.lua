@@ -16,7 +16,10 @@
 --            migrate      this node's routing table has a migration
 --            joining=ID   this node is recovering under this ID
 --        i: the expiry of the last member on the previous page (0 to start)
---        g: each member and its TTL in ms (0: remove it), packed as for k in scan.lua
+--        g: each member and its TTL in ms (0: remove it), packed as for k in scan.lua. For a canary,
+--           an action replaces the TTL:
+--          watch          store it, followed by the expiry of the overflow marker, if there is one
+--          clear          delete it and the marker, if it is stored with the marker's current expiry
 -- Reply  o: 1 if applied, {value, ms} if the key holds something else, or 0 if the lease has ended
 --        i: {member, ms, member, ms, .., next cursor (0 at the end), 0}
 --        g: 1
@@ -26,9 +29,9 @@
 -- commands stores and reads no holds.
 --
 -- This is a script because another holder could take the key between a read and a write. Safe to
--- repeat.
+-- repeat, except for `watch`, which would hide a pruning in between.
 
-local max_holds, hold_page_size = 100000, 500
+local max_holds, hold_page_size, canary_ttl = 100000, 500, 300000
 
 local function hold_entry(key, value)
   return 'h' .. lease_hash(key, value) .. key
@@ -107,13 +110,28 @@ operations.i = function(key, from)
   return ok and page or is_denied(page) and {'0', 0} or error(page, 0)
 end
 
+local function apply_canary(key, tombstone, action)
+  local marker_ends = call('ZSCORE', key, 'overflow')
+  if not marker_ends then return end
+  local canary = tombstone .. marker_ends
+  if action == 'watch' then
+    call('ZADD', key, now + canary_ttl, canary)
+  elseif call('ZREM', key, canary) == 1 then
+    call('ZREM', key, 'overflow')
+  end
+end
+
 arity.g = 1
 runs_when_full.g = true
 operations.g = function(key, packed)
-  local words = unpack_keys(packed)
+  local words, marker_ms = unpack_keys(packed), member_ttl(key, 'overflow') or 0
   for at = 1, #words, 2 do
     local member, ms = words[at], tonumber(words[at + 1])
-    if ms == 0 then
+    -- Every call that writes the marker changes its expiry, which invalidates all canaries.
+    if member == 'overflow' and ms > 0 then ms = math.max(ms, marker_ms + 1) end
+    if not ms then
+      apply_canary(key, member, words[at + 1])
+    elseif ms == 0 then
       call('ZREM', key, member)
     elseif ms > (member_ttl(key, member) or 0) then
       call('ZADD', key, now + ms, member)

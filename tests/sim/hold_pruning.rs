@@ -6,6 +6,7 @@ use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::node::Operation;
 use redlockd_cluster::node::wire::resp::RespValue;
 use redlockd_engine::lease::identity::LeaseForm;
+use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
 use tokio::task::JoinHandle;
 
 use crate::holds::{HOLD, TTL_MS};
@@ -13,7 +14,7 @@ use crate::partial::{is_lease_traffic, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::net::OpFilter;
 use crate::world::proxy::LockRequest;
-use crate::world::{EU, WorldConfig};
+use crate::world::{EU, SecondProxyConfig, WorldConfig};
 
 /// The capacity of the hold index. An entry and its tombstone exceed half of it.
 const INDEX_LIMIT: usize = 2;
@@ -30,6 +31,9 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         size: WorldConfig { nodes, moves, max_ttl: ttl(TTL_MS), ..SIZE },
         script,
     };
+    let mut two_prefixes =
+        scenario("marker and a second key prefix", 3, false, |stage| boxed(second_prefix(stage)));
+    two_prefixes.size.second = SecondProxyConfig::OwnKeyPrefix;
 
     vec![
         scenario("pruned hold and a resync", 3, false, |stage| boxed(resync(stage))),
@@ -41,6 +45,21 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("pruning beside a running job", 3, true, |stage| boxed(running_job(stage))),
         scenario("release during the copy of a hold", 3, true, |stage| {
             boxed(release_in_flight(stage))
+        }),
+        scenario("marker after an outage", 3, false, |stage| boxed(outage_ends(stage))),
+        scenario("marker after an outage of two", 5, false, |stage| boxed(outage_ends(stage))),
+        scenario("marker during an outage", 3, false, |stage| boxed(outage_continues(stage))),
+        scenario("marker of a large index", 3, false, |stage| boxed(large_index(stage))),
+        scenario("marker and a guard", 3, false, |stage| boxed(copy_beside_a_guard(stage))),
+        two_prefixes,
+        scenario("pruning before a canary", 3, false, |stage| {
+            boxed(pruning_overtakes(stage, stores_canary, None))
+        }),
+        scenario("pruning before a marker deletion", 3, false, |stage| {
+            boxed(pruning_overtakes(stage, deletes_marker, None))
+        }),
+        scenario("pruning that misses a canary", 3, false, |stage| {
+            boxed(pruning_overtakes(stage, deletes_marker, Some(prunes_only_tombstones)))
         }),
         scenario(MANY_HOLDS, 1, false, |stage| boxed(many_holds(stage))),
     ]
@@ -60,9 +79,19 @@ fn minority(stage: &ScenarioDriver) -> Vec<usize> {
     Vec::from_iter(nodes / 2 + 1..nodes)
 }
 
+fn start_repair(stage: &ScenarioDriver, proxy: usize, index_limit: usize) -> JoinHandle<()> {
+    let router = stage.world.proxy(proxy).coordinator.clone();
+    tokio::spawn(async move { router.run_hold_repairs(index_limit).await })
+}
+
 fn start_pruning(stage: &ScenarioDriver) -> JoinHandle<()> {
-    let router = stage.world.proxy(0).coordinator.clone();
-    tokio::spawn(async move { router.run_hold_repairs(INDEX_LIMIT).await })
+    start_repair(stage, 0, INDEX_LIMIT)
+}
+
+async fn repair_without_pruning(stage: &ScenarioDriver, proxy: usize) {
+    let repair = start_repair(stage, proxy, MAX_INDEX_SIZE);
+    stage.wait(SETTLE_MS).await;
+    repair.abort();
 }
 
 /// Prunes until node 0 has only `held` members, apart from the overflow marker.
@@ -80,6 +109,13 @@ fn has_members(stage: &ScenarioDriver, expected: i64) -> bool {
     let now = stage.world.shared.now();
     let site = &mut stage.world.shared.state().sites[0];
     site.server.eval(site.wall_clock(now), count, &[]) == Ok(RespValue::Integer(expected))
+}
+
+fn has_marker(stage: &ScenarioDriver, node: usize) -> bool {
+    let script = "return redis.call('ZSCORE', 'redlockd:holds', 'overflow') and 1 or 0";
+    let now = stage.world.shared.now();
+    let site = &mut stage.world.shared.state().sites[node];
+    site.server.eval(site.wall_clock(now), script, &[]) == Ok(RespValue::Integer(1))
 }
 
 /// Releases and prunes a hold that the minority keeps. Returns its lock ID.
@@ -191,6 +227,113 @@ async fn release_in_flight(stage: ScenarioDriver) {
     let copy = id.value.in_form(LeaseForm::MinimumHold);
     let was_copied = stage.world.shared.state().landed.contains_key(copy.as_str());
     stage.require("no copy of the released hold", !was_copied);
+}
+
+/// Repairs with all nodes, which deletes the leftover copies and then the marker.
+async fn outage_ends(stage: ScenarioDriver) {
+    let Some(id) = leave_pruned_copies(&stage).await else { return };
+    let running = LockRequest { hold_for: Some(HOLD), ..stage.request("bob", "other", TTL_MS) };
+    stage.hold(0, &running).await;
+    stage.require("the marker", has_marker(&stage, 0));
+
+    repair_without_pruning(&stage, 0).await;
+    stage.require("no marker", (0..stage.world.size.nodes).all(|node| !has_marker(&stage, node)));
+    stage.require("only the running job in the index", has_members(&stage, 1));
+
+    stage.restart_and_rejoin(0).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Repairs while the node with the leftover copy is unreachable. It is then a source of a resync.
+async fn outage_continues(stage: ScenarioDriver) {
+    let Some(id) = leave_pruned_copies(&stage).await else { return };
+    set_filter(&stage, &[2], Some(is_hold_traffic));
+    repair_without_pruning(&stage, 0).await;
+    set_filter(&stage, &[2], None);
+
+    stage.restart_and_rejoin(0).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Keeps the index above half of its limit after the outage, so that every repair prunes.
+async fn large_index(stage: ScenarioDriver) {
+    stage.wait_for_voters(0, 3).await;
+    stage.long_hold(0, &[], HOLD).await;
+    set_filter(&stage, &[2], Some(is_hold_traffic));
+    prune_another_hold(&stage, 1).await;
+    set_filter(&stage, &[2], None);
+
+    prune(&stage, 1).await;
+    stage.require("the marker", has_marker(&stage, 0));
+}
+
+/// Repairs while node 0 has a guard in place of the pruned hold, so that no quorum lacks it.
+async fn copy_beside_a_guard(stage: ScenarioDriver) {
+    let Some(id) = leave_pruned_copies(&stage).await else { return };
+    stage.restart_and_rejoin(0).await;
+    repair_without_pruning(&stage, 0).await;
+
+    stage.restart_and_rejoin(1).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Repairs only under another key prefix than that of the pruned hold.
+async fn second_prefix(stage: ScenarioDriver) {
+    let Some(id) = leave_pruned_copies(&stage).await else { return };
+    repair_without_pruning(&stage, 1).await;
+
+    stage.restart_and_rejoin(0).await;
+    stage.require_ended(0, &id).await;
+}
+
+fn index_update(op: &Operation) -> Option<&str> {
+    let Operation::UpdateHoldIndex { packed_members, .. } = op else { return None };
+    Some(packed_members)
+}
+
+fn stores_canary(op: &Operation) -> bool {
+    index_update(op).is_some_and(|members| members.ends_with("watch"))
+}
+
+fn deletes_marker(op: &Operation) -> bool {
+    index_update(op).is_some_and(|members| members.ends_with("clear"))
+}
+
+fn prunes_only_tombstones(op: &Operation) -> bool {
+    index_update(op).is_some_and(|members| !members.contains("lock:"))
+}
+
+/// Delays one `step` of proxy 1's deletion of the marker, while proxy 0 releases and prunes a hold
+/// that node 2 keeps. The `lost` writes of that pruning fail.
+async fn pruning_overtakes(stage: ScenarioDriver, step: OpFilter, lost: Option<OpFilter>) {
+    stage.wait_for_voters(0, 3).await;
+    set_filter(&stage, &[2], Some(is_hold_traffic));
+    prune_another_hold(&stage, 0).await;
+    set_filter(&stage, &[2], None);
+    // The marker already outlasts this hold.
+    let Some(id) = stage.long_hold(1, &[], HOLD / 2).await else { return };
+
+    stage.stall_requests(1, &[0, 1, 2], Some(step));
+    let deletion = start_repair(&stage, 1, MAX_INDEX_SIZE);
+    stage.wait(500).await;
+
+    stage.drop_requests(0, &[2], Some(is_hold_traffic));
+    stage.drop_requests(0, &[0, 1], lost);
+    stage.release(0, &id).await;
+    let pruning = start_pruning(&stage);
+    stage.wait(500).await;
+    pruning.abort();
+    // Only a canary can remain.
+    stage.require("a pruned hold", has_members(&stage, lost.is_some().into()));
+
+    stage.stall_requests(1, &[0, 1, 2], None);
+    stage.wait(200).await;
+    deletion.abort();
+    set_filter(&stage, &[0, 1, 2], None);
+
+    stage.wait(SETTLE_MS).await;
+    stage.restart_and_rejoin(0).await;
+    stage.require_ended(1, &id).await;
 }
 
 /// Makes the repair that starts in 2 s take over 2 s. The usual pause after it exceeds 40 s.

@@ -16,9 +16,10 @@ use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{
-    DesiredHoldState, Hold, HoldIndex, IndexUpdate, LockValuesByNode, NodeHoldUpdate,
+    self, DesiredHoldState, Hold, HoldIndex, IndexUpdate, LockValuesByNode, NodeHoldUpdate,
 };
 use redlockd_engine::quorum::node_incarnation::NodeSet;
+use redlockd_engine::quorum::vote_tally::ScanEligibility;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
 
@@ -46,22 +47,26 @@ pub(crate) fn index_page(reply: Reply) -> Result<(HoldIndexPage, Option<Arc<str>
 }
 
 /// Adds the members of `node` to `index` page by page, so that a large index delays no request.
+/// Returns whether the node voted on every page.
 async fn read_index(
     link: &NodeLink,
     env: &dyn Env,
     node: NodeIndex,
     index: &Mutex<HoldIndex>,
-) -> Result<(), NodeErrorKind> {
+) -> Result<bool, NodeErrorKind> {
+    let mut eligibility = ScanEligibility::default();
+    let mut vote = None;
     let mut cursor = Some(Arc::from("0"));
     while let Some(from) = cursor {
-        let (reply, _) = ask(link, Operation::read_hold_index(from), env).await;
+        let (reply, metadata) = ask(link, Operation::read_hold_index(from), env).await;
+        vote = eligibility.extend(node, metadata.and_then(|metadata| metadata.vote));
         let (page, next) = index_page(reply)?;
         for (member, ms) in &page {
             index.lock().add(node, member, *ms);
         }
         cursor = next;
     }
-    Ok(())
+    Ok(vote.is_some())
 }
 
 fn error_of(reply: Reply) -> NodeErrorKind {
@@ -108,6 +113,7 @@ pub(crate) struct HoldReplicationTotals {
     pub(crate) writes: usize,
     pub(crate) failures: usize,
     /// The number of ended holds whose index members were changed on every node that was read.
+    /// An attempt to delete the overflow marker counts as one.
     pub(crate) index_updates: usize,
 }
 
@@ -120,6 +126,8 @@ pub(crate) struct HoldStore<'a> {
     key_prefix: &'a str,
     quorum: Quorum,
     nodes: NodeSet,
+    /// Those of `nodes` that voted on every page of their index.
+    voters: NodeSet,
     index: HoldIndex,
 }
 
@@ -148,16 +156,22 @@ impl<'a> HoldStore<'a> {
         let outcomes = join_all(reads).await;
 
         let mut replied = NodeSet::default();
+        let mut voters = NodeSet::default();
         let mut error = None;
         for (node, outcome) in nodes.iter().zip(outcomes) {
             match outcome {
-                Ok(()) => replied = replied.with(node),
+                Ok(has_voted) => {
+                    replied = replied.with(node);
+                    if has_voted {
+                        voters = voters.with(node);
+                    }
+                }
                 Err(why) => error = Some(why),
             }
         }
 
         let index = index.into_inner();
-        (Self { links, env, key_prefix, quorum, nodes: replied, index }, error)
+        (Self { links, env, key_prefix, quorum, nodes: replied, voters, index }, error)
     }
 
     /// Returns the names of the locks that the nodes list as having a long hold, in sorted order.
@@ -246,7 +260,8 @@ impl<'a> HoldStore<'a> {
     /// Repairs missing and outdated copies of long holds on this store's nodes.
     ///
     /// `role_of` returns the group's role for a lock name, and is called after the nodes were read.
-    /// Prunes ended holds if an index has more than half of `index_limit` members.
+    /// Prunes ended holds if an index has more than half of `index_limit` members, and otherwise
+    /// deletes an overflow marker that is no longer needed.
     /// Fails unless a quorum then stores every long hold that might still be active.
     pub(crate) async fn repair(
         &self,
@@ -260,10 +275,14 @@ impl<'a> HoldStore<'a> {
         if prunes {
             totals.index_updates += self.update_index(&self.index.prune_unlisted()).await;
         }
+        let keeps_marker = prunes && !mutant!("marker-deletion-follows-pruning");
+        let mut deletes_marker = !keeps_marker && self.index_allows_marker_deletion();
 
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
             let readings = self.read(&keys).await?;
+            deletes_marker =
+                deletes_marker && readings.iter().all(LockValuesByNode::allows_marker_deletion);
 
             let mut goals = Vec::new();
             let mut index_updates = Vec::new();
@@ -307,7 +326,53 @@ impl<'a> HoldStore<'a> {
                 }
             }
         }
+
+        if deletes_marker && !mutant!("marker-is-never-deleted") {
+            self.delete_marker().await?;
+            // The repair is then repeated, in case a node has kept the marker.
+            totals.index_updates += 1;
+        }
         outcome.map(|()| totals)
+    }
+
+    fn index_allows_marker_deletion(&self) -> bool {
+        self.index.allows_marker_deletion(self.key_prefix, self.voters, self.quorum)
+    }
+
+    /// Deletes the overflow marker, unless another repair has pruned since this store was read.
+    ///
+    /// The canary reveals a pruning after it was stored, and a second read reveals an earlier one.
+    async fn delete_marker(&self) -> Result<(), NodeErrorKind> {
+        let canary = long_hold::canary(self.env.secret());
+        for (_, (reply, _)) in self.ask_all(Operation::watch_overflow_marker(canary.clone())).await
+        {
+            // A canary that arrives after the second read would miss a pruning in between.
+            if reply != Reply::Yes {
+                return Err(error_of(reply));
+            }
+        }
+
+        if mutant!("marker-deletion-reads-once") || self.still_allows_marker_deletion().await? {
+            self.ask_all(Operation::clear_overflow_marker(canary)).await;
+        }
+        Ok(())
+    }
+
+    /// Reads the index and its keys again, and returns whether the overflow marker may be deleted.
+    async fn still_allows_marker_deletion(&self) -> Result<bool, NodeErrorKind> {
+        let nodes = (self.quorum, self.nodes);
+        let store = Self::open(self.links, self.env, self.key_prefix, nodes).await?;
+        if !store.index_allows_marker_deletion() {
+            return Ok(false);
+        }
+
+        for names in store.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
+            let keys = store.keys(names);
+            if !store.read(&keys).await?.iter().all(LockValuesByNode::allows_marker_deletion) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Sends `updates` to every node. Returns the number that all nodes have applied.

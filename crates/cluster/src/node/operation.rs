@@ -445,6 +445,19 @@ impl Operation {
         Self::UpdateHoldIndex { key: HOLD_INDEX_KEY.into(), packed_members: pack(&words) }
     }
 
+    /// Builds the operation that stores `canary` in the hold index, to detect a later pruning.
+    pub(crate) fn watch_overflow_marker(canary: Arc<str>) -> Self {
+        let packed_members = pack(&[canary, "watch".into()]);
+        Self::UpdateHoldIndex { key: HOLD_INDEX_KEY.into(), packed_members }
+    }
+
+    /// Builds the operation that deletes the hold index's overflow marker, unless the node has
+    /// pruned since it stored `canary`.
+    pub(crate) fn clear_overflow_marker(canary: Arc<str>) -> Self {
+        let packed_members = pack(&[canary, "clear".into()]);
+        Self::UpdateHoldIndex { key: HOLD_INDEX_KEY.into(), packed_members }
+    }
+
     /// Builds the operation that reads the given lock keys. For a shared lock, the reply has only
     /// one holder.
     pub(crate) fn read_keys(keys: &[Arc<str>]) -> Self {

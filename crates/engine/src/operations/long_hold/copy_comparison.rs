@@ -37,10 +37,10 @@ fn is_copy_of(stored: &StoredLock, lease: &LeaseIdentity) -> bool {
 }
 
 /// One node's copy of an exclusive lease that is in the hold index.
-struct IndexedCopy<'a> {
+pub(super) struct IndexedCopy<'a> {
     node: NodeIndex,
     stored: &'a StoredLock,
-    lease: LeaseIdentity,
+    pub(super) lease: LeaseIdentity,
 }
 
 impl<'a> LockValuesByNode<'a> {
@@ -130,7 +130,7 @@ impl<'a> LockValuesByNode<'a> {
     }
 
     /// Returns every stored copy of an exclusive lease that is in the hold index, with its node.
-    fn indexed(&self) -> impl Iterator<Item = IndexedCopy<'_>> {
+    pub(super) fn indexed(&self) -> impl Iterator<Item = IndexedCopy<'_>> {
         self.stored()
             .filter_map(|(node, stored)| {
                 Some(IndexedCopy { node, stored, lease: lease_of(stored)? })

@@ -18,12 +18,14 @@ use crate::lease::identity::LeaseForm;
 mod copy_comparison;
 mod index;
 mod index_cleanup;
+mod marker_deletion;
 mod replication_write;
 mod requester_metadata;
 
 pub use copy_comparison::LockValuesByNode;
 pub use index::{HoldIndex, is_tombstone};
 pub use index_cleanup::{IndexUpdate, MAX_INDEX_SIZE};
+pub use marker_deletion::canary;
 pub use replication_write::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
 pub use requester_metadata::HoldRequestMetadata;
 

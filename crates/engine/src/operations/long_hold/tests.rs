@@ -2,7 +2,7 @@ use super::index::entry_text;
 use super::*;
 use crate::lease::tombstone::{TombstoneKind, Tombstones, lease_hash};
 use crate::quorum::Quorum;
-use crate::quorum::node_incarnation::KnownIncarnations;
+use crate::quorum::node_incarnation::{KnownIncarnations, NodeSet};
 use crate::quorum::vote_tally::MembershipProof;
 use crate::voting::reply::StoredLock;
 
@@ -286,6 +286,49 @@ fn after_pruning_a_resync_doubts_only_the_active_leases_of_holds() {
     assert!(is_in_doubt(&index, lease(3), true), "a hold without an entry");
     assert!(!is_in_doubt(&index, lease(3), false), "an ordinary lease");
     assert!(!is_in_doubt(&index, lease(1).in_form(LeaseForm::MinimumHold), true), "a finished job");
+}
+
+#[test]
+fn the_marker_stays_unless_all_nodes_list_only_holds_that_the_repair_reads() {
+    let quorum = Quorum::of(3).unwrap();
+    let first = |count| (0..count).fold(NodeSet::default(), NodeSet::with);
+    let mut index = index_on(3);
+    assert!(!index.allows_marker_deletion("lock:", first(3), quorum), "there is no marker");
+
+    index.add(1, "overflow", 90_000);
+    assert!(index.allows_marker_deletion("lock:", first(3), quorum));
+    assert!(!index.allows_marker_deletion("lock:", first(2), quorum), "a node has not voted");
+
+    index.add(2, &entry_text("other:a", 7), 90_000);
+    assert!(!index.allows_marker_deletion("lock:", first(3), quorum), "another key prefix");
+}
+
+#[test]
+fn the_marker_stays_while_a_node_may_store_a_pruned_hold() {
+    let index = index();
+    for (nodes, expected, case) in [
+        ("- - -", true, "no copy"),
+        ("1a9 1A9 -", true, "a quorum stores the lease"),
+        ("1k9 - g", true, "a released hold has no lease to revive"),
+        ("3a9 - -", true, "an ordinary lease"),
+        ("1a9 1a9 ?", false, "a node was not read"),
+        ("- g 1a9", false, "a copy beside a guard"),
+        ("2a9 2a9 1a9", false, "a copy beside the next hold"),
+    ] {
+        assert_eq!(read(&index, nodes).allows_marker_deletion(), expected, "{case}");
+    }
+
+    let mut without_a_vote = read(&index, "- - ?");
+    without_a_vote.record(2, None, None);
+    assert!(!without_a_vote.allows_marker_deletion());
+}
+
+#[test]
+fn pruning_removes_a_canary() {
+    let mut index = index();
+    // A node appends the marker's expiry.
+    index.add(0, &format!("{}1700000090000", canary(7)), 70_000);
+    assert_eq!(describe(index.prune_unlisted()), "o70 d0");
 }
 
 #[test]

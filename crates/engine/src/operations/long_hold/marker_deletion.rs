@@ -1,0 +1,66 @@
+//! Decides when a repair may delete the overflow marker of the [hold index](super::index).
+//!
+//! The marker keeps a node's leftover copy of a pruned hold from regaining a quorum. It also casts
+//! doubt on valid holds, so it is deleted once no node has such a copy.
+//!
+//! See `docs/design/protocol/lock-types.md`, "Deleting the marker".
+
+use std::sync::Arc;
+
+use super::copy_comparison::LockValuesByNode;
+use super::index::HoldIndex;
+use crate::lease::identity::LeaseForm;
+use crate::lease::tombstone::deletion_member;
+use crate::quorum::Quorum;
+use crate::quorum::node_incarnation::NodeSet;
+
+/// Returns a *canary*: the tombstone of a random lease, which any pruning removes from the index.
+#[doc(hidden)]
+pub fn canary(random: u128) -> Arc<str> {
+    deletion_member(random).into()
+}
+
+fn are_all_nodes(voters: NodeSet, quorum: Quorum) -> bool {
+    if mutant!("marker-deletion-needs-only-a-quorum") {
+        return true;
+    }
+    voters.count() == quorum.listed()
+}
+
+impl HoldIndex {
+    /// Returns whether this index has the marker, and leads a repair under `key_prefix` to every
+    /// leftover copy. `voters` are the nodes that voted on every page of it.
+    #[doc(hidden)]
+    pub fn allows_marker_deletion(
+        &self,
+        key_prefix: &str,
+        voters: NodeSet,
+        quorum: Quorum,
+    ) -> bool {
+        if !self.was_pruned || !are_all_nodes(voters, quorum) {
+            return false;
+        }
+        if mutant!("marker-deletion-ignores-other-prefixes") {
+            return true;
+        }
+        self.keys().all(|key| key.starts_with(key_prefix))
+    }
+}
+
+impl LockValuesByNode<'_> {
+    /// Returns whether all nodes have voted, and none can have a leftover copy under this key.
+    #[doc(hidden)]
+    pub fn allows_marker_deletion(&self) -> bool {
+        if !are_all_nodes(self.nodes.voters(Option::is_some), self.nodes.quorum()) {
+            return false;
+        }
+        if mutant!("marker-deletion-ignores-leftover-copies") {
+            return true;
+        }
+
+        // A quorum lacks a pruned hold.
+        self.indexed()
+            .filter(|copy| copy.lease.form == LeaseForm::Active)
+            .all(|copy| self.is_confirmed(&copy.lease))
+    }
+}
