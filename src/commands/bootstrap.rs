@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cli::output;
+use redlockd_cli::{OUTAGE_NOTICE_DELAY, output};
 use redlockd_cluster::coordinator::ServerHealth;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter};
 use redlockd_cluster::metrics::Registry;
@@ -60,10 +60,13 @@ async fn until_all_vote(config: &ProxyConfig, wait: Duration) -> Result<usize, p
     let mut bootstrap = Bootstrap::new(config)?;
     bootstrap.on_report(report);
 
-    match timeout(wait, bootstrap.complete(config)).await {
-        Ok(outcome) => outcome,
-        Err(_) => Err(bootstrap.describe_failure().into()),
+    let mut outcome = timeout(wait.min(OUTAGE_NOTICE_DELAY), bootstrap.complete(config)).await;
+    let time_left = wait.saturating_sub(OUTAGE_NOTICE_DELAY);
+    if outcome.is_err() && !time_left.is_zero() {
+        bootstrap.report_wait(time_left);
+        outcome = timeout(time_left, bootstrap.complete(config)).await;
     }
+    outcome.unwrap_or_else(|_| Err(bootstrap.describe_failure().into()))
 }
 
 /// A proxy without listeners that starts a new node group only once all its servers respond.
@@ -129,6 +132,17 @@ impl Bootstrap {
             sleep(POLL_INTERVAL).await;
         }
         Ok(self.groups.iter().map(NodeGroup::voting).sum())
+    }
+
+    /// Prints what the command is waiting for.
+    fn report_wait(&self, time_left: Duration) {
+        let mut reasons = self.problems();
+        if !self.unreachable.is_empty() {
+            reasons.push(format!("cannot use {}", self.unreachable.join(", ")));
+        }
+
+        let time_left = humantime::format_duration(time_left);
+        output::note(format_args!("retrying for another {time_left}: {}", reasons.join("\n  ")));
     }
 
     /// Returns the reasons why the groups that have started are not ready.

@@ -13,12 +13,13 @@ use redlock_types::{clock, text};
 use tokio::time::Instant;
 
 use super::{CliError, ClientArgs, ExitCode};
-use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT, Retry};
 use crate::error::unexpected_response;
 use crate::hold_lookup;
 use crate::json::{JsonObject, millis};
 use crate::lock_args::LockArgs;
 use crate::output::{self, WriteOutcome};
+use crate::wait_notice::{self, AwaitedLock};
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::holder::{hold_terms, other_holders, owner_label};
 
@@ -57,7 +58,11 @@ pub struct AcquireArgs {
 /// Acquires the lock and prints its lock ID and fencing token. If another client holds the lock,
 /// prints that holder instead.
 pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
-    match send_acquire(&args.client, build_request(&args), args.wait).await? {
+    let awaited = AwaitedLock::new(&args.client.servers, &args.names, Some(&args.lock));
+    let acquire = send_acquire(&args.client, build_request(&args), args.wait, args.quiet);
+    let is_silent = args.quiet || args.wait.is_zero();
+
+    match wait_notice::during(acquire, awaited.report_holder(), is_silent).await? {
         Outcome::Granted(granted) => print_or_release(&args, granted).await,
         Outcome::Contended(_) if args.quiet => Ok(ExitCode::CONFLICT),
         Outcome::Contended(contended) => {
@@ -131,6 +136,7 @@ pub(crate) async fn send_acquire(
     client: &ClientArgs,
     request: proto::AcquireRequest,
     wait: Duration,
+    is_quiet: bool,
 ) -> Result<Outcome, CliError> {
     let mut acquire = SlicedAcquire {
         started: clock::now(),
@@ -144,8 +150,9 @@ pub(crate) async fn send_acquire(
     let mut has_retried_copy = false;
 
     loop {
+        let retry = Retry { wait: acquire.time_left(), is_quiet };
         let (index, response) = client
-            .call_from(proxy, acquire.time_left(), WAIT_SLICE + REQUEST_TIMEOUT, async |calls| {
+            .call_from(proxy, retry, WAIT_SLICE + REQUEST_TIMEOUT, async |calls| {
                 LockServiceClient::new(calls).acquire(acquire.next_attempt()).await
             })
             .await?;

@@ -13,6 +13,7 @@ use crate::error::{CliError, ExitCode, connect_error};
 use crate::json::JsonObject;
 use crate::output::{self, WriteOutcome};
 use crate::server_options::ServerOptions;
+use crate::wait_notice::OutageNotice;
 
 /// Time allowed for a proxy to answer a request. Any time spent waiting for a lock is added to it.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -37,10 +38,24 @@ pub(crate) enum OutputFormat {
 /// Delay between connection attempts while no proxy is reachable.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The number of refused rounds after which a waiting command prints the error.
+/// The length from which a failed round of calls counts as an outage from its start.
 ///
-/// A restart causes fewer, but a wrong TLS setting would otherwise go unreported for the whole wait.
-const REFUSALS_BEFORE_NOTE: u64 = 25;
+/// A proxy reports that it has no quorum only when a request's wait ends. A shorter round may have
+/// been an ordinary wait that a restart of the proxy has interrupted.
+const LONG_ROUND: Duration = Duration::from_secs(10);
+
+/// How a call is repeated while no proxy can serve it.
+#[derive(Clone, Copy)]
+pub(crate) struct Retry {
+    /// The time after which the call fails.
+    pub(crate) wait: Duration,
+    /// Whether a lasting outage goes unreported until then.
+    pub(crate) is_quiet: bool,
+}
+
+impl Retry {
+    pub(crate) const NEVER: Self = Self { wait: Duration::ZERO, is_quiet: true };
+}
 
 impl ClientArgs {
     pub(crate) fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
@@ -93,26 +108,26 @@ impl ClientArgs {
         &self,
         call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
     ) -> Result<T, CliError> {
-        let (_, response) = self.call_from(0, Duration::ZERO, REQUEST_TIMEOUT, call).await?;
+        let (_, response) = self.call_from(0, Retry::NEVER, REQUEST_TIMEOUT, call).await?;
         Ok(response)
     }
 
     /// Sends a unary call like [`Self::call`], but starts at the proxy with index `first`.
     ///
-    /// Retries for up to `wait` while no proxy can serve it. Returns the index of the proxy that
-    /// served the call, and its response.
+    /// Returns the index of the proxy that served the call, and its response.
     pub(crate) async fn call_from<T>(
         &self,
         first: usize,
-        wait: Duration,
+        retry: Retry,
         timeout: Duration,
         mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
     ) -> Result<(usize, T), CliError> {
         let proxies = self.proxies()?;
-        let ends = clock::now().checked_add(wait);
-        let mut refusals = 0;
+        let ends = clock::now().checked_add(retry.wait);
+        let mut notice = OutageNotice::new();
 
         loop {
+            let round_start = clock::now();
             let mut failures = Vec::new();
             let mut first_refusal = None;
             let rotated = proxies.iter().enumerate().cycle().skip(first).take(proxies.len());
@@ -134,16 +149,16 @@ impl ClientArgs {
                 }
             }
 
-            if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
-                let unreachable = || connect_error(ConnectError::Unreachable(failures.join("; ")));
-                return Err(first_refusal.unwrap_or_else(unreachable));
+            let unreachable = || connect_error(ConnectError::Unreachable(failures.join("; ")));
+            let error = first_refusal.unwrap_or_else(unreachable);
+            let now = clock::now();
+            if ends.is_some_and(|ends| now + RECONNECT_INTERVAL >= ends) {
+                return Err(error);
             }
 
-            if let Some(refusal) = first_refusal {
-                refusals += 1;
-                if refusals == REFUSALS_BEFORE_NOTE {
-                    output::note(format_args!("retrying until --wait ends: {refusal}"));
-                }
+            if !retry.is_quiet {
+                let since = if now - round_start >= LONG_ROUND { round_start } else { now };
+                notice.on_failure(since, format_args!("retrying until --wait ends: {error}"));
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
         }

@@ -10,6 +10,7 @@ use redlock_proto::{
     GroupStatus, ListNodesRequest, ListNodesResponse, MoveNamesRequest, PendingChange, Route,
     StoredSettings,
 };
+use redlock_types::clock;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -18,6 +19,7 @@ use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::json::{JsonObject, millis};
 use crate::output;
+use crate::wait_notice::OutageNotice;
 
 /// Interval between status checks while waiting for locks to migrate to another node group.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -163,13 +165,26 @@ async fn wait_for_migration(
     client: &mut OperatorServiceClient<Calls>,
     prefix: &str,
 ) -> Result<Route, Status> {
+    let mut notice = OutageNotice::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
 
-        let routes = client.list_nodes(ListNodesRequest {}).await?.into_inner().routes;
+        let ListNodesResponse { routes, groups, .. } =
+            client.list_nodes(ListNodesRequest {}).await?.into_inner();
         let route = routes.into_iter().find(|route| route.prefix == prefix).unwrap_or_default();
         if route.moves_to.is_empty() {
             return Ok(route);
+        }
+
+        let mut involved =
+            groups.iter().filter(|group| group.name == route.group || group.name == route.moves_to);
+        match involved.find(|group| !group.not_ready.is_empty()) {
+            Some(group) => {
+                let why = group.not_ready.join("; ");
+                let text = format!("still migrating, and group {} is not ready: {why}", group.name);
+                notice.on_failure(clock::now(), text);
+            }
+            None => notice = OutageNotice::new(),
         }
     }
 }

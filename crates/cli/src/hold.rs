@@ -12,10 +12,11 @@ use redlock_types::{clock, text};
 
 use super::acquire::{print_contended, send_acquire};
 use super::{CliError, ClientArgs, ExitCode};
-use crate::client_args::REQUEST_TIMEOUT;
+use crate::client_args::{REQUEST_TIMEOUT, Retry};
 use crate::hold_lookup;
 use crate::json::JsonObject;
 use crate::lock_args::default_owner;
+use crate::wait_notice::{self, AwaitedLock};
 use redlockd_format::holder::{end_time, hold_period};
 
 /// Arguments of `redlockd hold`.
@@ -78,7 +79,9 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
         ..Default::default()
     };
     let wait = args.wait.saturating_sub(clock::now() - started);
-    let outcome = send_acquire(&args.client, request, wait).await;
+    let awaited = AwaitedLock::new(&args.client.servers, [&args.name], None);
+    let acquire = send_acquire(&args.client, request, wait, false);
+    let outcome = wait_notice::during(acquire, awaited.report_holder(), wait.is_zero()).await;
     let granted = match outcome.map_err(with_upgrade_advice)? {
         Outcome::Granted(granted) => granted,
         Outcome::Contended(contended) => {
@@ -105,7 +108,7 @@ async fn change(args: &HoldArgs) -> Result<bool, CliError> {
     };
     let (_, response) = args
         .client
-        .call_from(0, args.wait, REQUEST_TIMEOUT, async |calls| {
+        .call_from(0, Retry { wait: args.wait, is_quiet: false }, REQUEST_TIMEOUT, async |calls| {
             HoldServiceClient::new(calls).change_hold(request.clone()).await
         })
         .await?;

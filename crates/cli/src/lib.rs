@@ -46,6 +46,7 @@ pub mod text_width;
 pub mod top;
 #[doc(hidden)]
 pub mod unhold;
+mod wait_notice;
 pub mod waits;
 mod wall_time;
 pub mod watch;
@@ -58,3 +59,5 @@ pub use error::{CliError, ExitCode};
 #[doc(hidden)]
 pub use server_options::CredentialOptions;
 pub use server_options::ServerOptions;
+#[doc(hidden)]
+pub use wait_notice::OUTAGE_NOTICE_DELAY;

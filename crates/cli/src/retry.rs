@@ -6,7 +6,7 @@ use redlock_client::address::Calls;
 use redlock_types::clock;
 use tonic::{Response, Status};
 
-use crate::client_args::OutputFormat;
+use crate::client_args::{OutputFormat, Retry};
 use crate::{CliError, ClientArgs, ExitCode, ServerOptions};
 
 /// How long to keep retrying a call.
@@ -30,8 +30,7 @@ pub(crate) async fn call<T>(
     let mut proxy = 0;
 
     loop {
-        let error = match client.call_from(proxy, Duration::ZERO, ATTEMPT_TIMEOUT, &mut call).await
-        {
+        let error = match client.call_from(proxy, Retry::NEVER, ATTEMPT_TIMEOUT, &mut call).await {
             Ok((_, response)) => return Ok(response),
             Err(error) => error,
         };

@@ -22,6 +22,7 @@ mod setup_mistakes;
 mod terminal;
 mod top;
 mod version_and_man_pages;
+mod wait_notices;
 
 use crate::support::CommandOutput;
 use serde_json::Value;

@@ -79,7 +79,7 @@ fn proxy_on(urls: &[String]) -> ProxyBuilder {
     Proxy::builder().urls(urls).patient()
 }
 
-fn unused_url() -> String {
+pub(super) fn unused_url() -> String {
     format!("redis://127.0.0.1:{}", free_port())
 }
 

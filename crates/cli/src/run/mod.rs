@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::{CliError, ExitCode, ServerOptions, connect_error};
 use crate::error::with_flag_names;
 use crate::lock_args::LockArgs;
+use crate::wait_notice::{self, AwaitedLock};
 use crate::{hold_lookup, marker, output};
 use redlockd_format::duration::format_duration;
 use redlockd_format::holder::{hold_terms, owner_label};
@@ -32,7 +33,6 @@ mod period_outcome;
 mod signals;
 mod supervisor;
 mod terminal;
-mod wait_notice;
 
 pub use exec_wrapper::{RunChildArgs, run_child};
 use once_per::{OncePerArgs, PeriodicJob};
@@ -157,7 +157,8 @@ pub struct RunArgs {
     /// Exit code to use if another client holds the lock, or the --once-per job is not due
     #[arg(short = 'E', long, default_value_t = ExitCode::CONFLICT.0, value_name = "N")]
     conflict_exit_code: u8,
-    /// Do not print a message if another client holds the lock, or the --once-per job is not due
+    /// Do not print a message while waiting, if another client holds the lock, or if the --once-per
+    /// job is not due
     #[arg(short, long)]
     quiet: bool,
     /// Signal to send to the command when the lease is lost, by name or number
@@ -196,6 +197,10 @@ impl RunArgs {
     /// Returns all lock names: the positional one and those from `--and`.
     fn names(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.name).chain(&self.and)
+    }
+
+    fn awaited_lock(&self) -> AwaitedLock<'_> {
+        AwaitedLock::new(&self.server, self.names(), Some(&self.lock))
     }
 
     /// Returns how many clients may hold the lock at once: the value of `--slots`, or 1.
@@ -317,6 +322,10 @@ async fn connect_and_run(
         .credentials(args.server.credentials())
         .wait_for_proxy(connect_timeout.min(args.start_timeout().unwrap_or(Duration::MAX)))
         .connect();
+    // Without `--wait`, the error itself follows soon.
+    let is_silent = args.quiet || args.wait.is_none_or(|wait| wait.is_zero());
+    let awaited = args.awaited_lock();
+    let client = wait_notice::during(client, awaited.report_outages(), is_silent);
     let client = match signals.interrupt(client).await {
         Ok(client) => client.map_err(connect_error)?,
         Err(signal) => return Ok(killed_by(signal)),
@@ -356,6 +365,8 @@ async fn acquire(
 
     let timeout = args.start_timeout();
     let deadline = timeout.and_then(|timeout| started.checked_add(timeout));
+    let awaited = args.awaited_lock();
+    let reports_wait = !args.quiet && !args.lock_wait().is_zero();
     let mut grants = 0;
     loop {
         let outcome = tokio::select! {
@@ -366,7 +377,7 @@ async fn acquire(
                 output::note(pause);
                 return Ok(None);
             }
-            never = wait_notice::print_holder(args) => match never {},
+            never = awaited.report_holder_and_outages(), if reports_wait => match never {},
         };
 
         let lease = match outcome {

@@ -1,0 +1,250 @@
+//! Prints what a waiting command is waiting for.
+//!
+//! An outage is reported once it has outlasted a restart. A lock's holder is reported only on a
+//! terminal, because contention is normal and cron mails all output.
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::io::{IsTerminal as _, stderr};
+use std::time::Duration;
+
+use redlock_proto::get_response::State;
+use redlock_types::{clock, text};
+use tokio::time::Instant;
+
+use crate::lock_args::LockArgs;
+use crate::{ExitCode, ServerOptions, hold_lookup, output};
+use redlockd_format::holder::{held_for, hold_terms, owner_label};
+
+/// How long a command waits for a lock before it prints who holds it. Most waits are shorter.
+const HOLDER_NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+/// How long an outage lasts before it is reported. The restart of a proxy is shorter.
+pub const OUTAGE_NOTICE_DELAY: Duration = Duration::from_secs(5);
+
+/// The time between the first two reports of an outage. It doubles after each further one.
+const FIRST_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The delay of the first lookup without a terminal, where a script may be about to bootstrap the
+/// cluster.
+const FIRST_LOOKUP_DELAY: Duration = Duration::from_secs(3);
+
+/// The time between two lookups while the proxy shows no outage.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The remedy in a proxy's error for nodes that look new. No field of the error identifies them.
+const BOOTSTRAP_REMEDY: &str = "`redlockd bootstrap`";
+
+/// The schedule on which one outage is reported.
+pub(crate) struct OutageNotice {
+    /// The time of the next report. `None` before the first failure.
+    due: Option<Instant>,
+    repeat_interval: Duration,
+}
+
+impl OutageNotice {
+    pub(crate) fn new() -> Self {
+        Self { due: None, repeat_interval: FIRST_REPEAT_INTERVAL }
+    }
+
+    /// Records a failure that has lasted from `since` until now, and prints `text` if a report is
+    /// due.
+    pub(crate) fn on_failure(&mut self, since: Instant, text: impl Display) {
+        if self.take_report(since, clock::now()) {
+            output::note(text);
+        }
+    }
+
+    /// Prints `text` without waiting for the outage to last.
+    fn report_now(&mut self, text: impl Display) {
+        self.due = Some(clock::now());
+        self.on_failure(clock::now(), text);
+    }
+
+    /// Returns whether a report is due at `now`, and schedules the next one if so.
+    fn take_report(&mut self, since: Instant, now: Instant) -> bool {
+        if now < *self.due.get_or_insert(since + OUTAGE_NOTICE_DELAY) {
+            return false;
+        }
+
+        self.due = Some(now + self.repeat_interval);
+        self.repeat_interval *= 2;
+        true
+    }
+}
+
+/// The locks that a command waits for.
+pub(crate) struct AwaitedLock<'a> {
+    servers: &'a ServerOptions,
+    /// At least one lock name.
+    names: Vec<&'a str>,
+    slots: u32,
+    is_subtree: bool,
+}
+
+impl<'a> AwaitedLock<'a> {
+    /// Describes a wait for `names`. `lock` is `None` for a command without those options.
+    pub(crate) fn new(
+        servers: &'a ServerOptions,
+        names: impl IntoIterator<Item = &'a String>,
+        lock: Option<&LockArgs>,
+    ) -> Self {
+        Self {
+            servers,
+            names: names.into_iter().map(String::as_str).collect(),
+            slots: lock.and_then(|lock| lock.slots).unwrap_or(1),
+            is_subtree: lock.is_some_and(|lock| lock.subtree),
+        }
+    }
+
+    /// Prints the lock's holder on a terminal, for a command that reports outages by itself.
+    pub(crate) async fn report_holder(&self) -> Infallible {
+        if stderr().is_terminal() {
+            tokio::time::sleep(HOLDER_NOTICE_DELAY).await;
+            if let Some(holder) = self.describe_holder().await {
+                output::note(holder);
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Prints the lock's holder on a terminal, and every lasting outage. It looks the lock up,
+    /// because the client library does not expose the errors that it retries.
+    pub(crate) async fn report_holder_and_outages(&self) -> Infallible {
+        let is_terminal = stderr().is_terminal();
+        let delay = if is_terminal { HOLDER_NOTICE_DELAY } else { FIRST_LOOKUP_DELAY };
+        tokio::time::sleep(delay).await;
+
+        let mut notice = OutageNotice::new();
+        match self.find_obstacle().await {
+            Some(Obstacle::Error(error)) if is_terminal || error.contains(BOOTSTRAP_REMEDY) => {
+                notice.report_now(self.describe(&Obstacle::Error(error)));
+            }
+            _ if is_terminal => {
+                let holder = self.describe_holder().await;
+                output::note(holder.unwrap_or_else(|| format!("waiting for {}", self.name())));
+            }
+            _ => {}
+        }
+        self.watch_outages(notice).await
+    }
+
+    /// Prints every lasting outage.
+    pub(crate) async fn report_outages(&self) -> Infallible {
+        self.watch_outages(OutageNotice::new()).await
+    }
+
+    async fn watch_outages(&self, mut notice: OutageNotice) -> Infallible {
+        let mut pause = FIRST_LOOKUP_DELAY;
+        loop {
+            tokio::time::sleep(pause).await;
+
+            if let Some(obstacle) = self.find_obstacle().await {
+                notice.on_failure(clock::now(), self.describe(&obstacle));
+                pause = OUTAGE_NOTICE_DELAY;
+            } else {
+                notice = OutageNotice::new();
+                pause = LOOKUP_INTERVAL;
+            }
+        }
+    }
+
+    /// Looks the first lock up. Returns `None` unless the result shows an outage.
+    async fn find_obstacle(&self) -> Option<Obstacle> {
+        let is_single_key = self.names.len() == 1 && self.slots == 1 && !self.is_subtree;
+
+        match hold_lookup::get_once(self.servers, self.names[0]).await {
+            None => Some(Obstacle::NoResponse),
+            Some(Err(error)) if error.code == ExitCode::UNAVAILABLE => {
+                Some(Obstacle::Error(error.text))
+            }
+            Some(Err(_)) => None,
+            Some(Ok(lock)) => {
+                let is_free = matches!(lock.state, Some(State::Free(_))) && lock.tree.is_none();
+                (is_single_key && is_free).then_some(Obstacle::NoGrant)
+            }
+        }
+    }
+
+    fn describe(&self, obstacle: &Obstacle) -> String {
+        let why = match obstacle {
+            Obstacle::Error(error) => error,
+            Obstacle::NoResponse => "the proxy does not respond",
+            Obstacle::NoGrant => {
+                "the lock is free, but has not been granted; check the servers with `redlockd nodes`"
+            }
+        };
+        format!("waiting for {}: {why}", self.name())
+    }
+
+    async fn describe_holder(&self) -> Option<String> {
+        if self.slots > 1 {
+            return Some(format!("waiting for one of the {} slots of {}", self.slots, self.name()));
+        }
+
+        for name in &self.names {
+            let Some((holder, votes)) = hold_lookup::find_holder(self.servers, name).await else {
+                continue;
+            };
+            let terms = match hold_lookup::time_left(&holder, &votes) {
+                Some(left) => format!(" {}", hold_terms(left, &holder.reason)),
+                None if holder.reason.is_empty() => held_for(&holder),
+                None => format!("{}: {}", held_for(&holder), text::visible(&holder.reason)),
+            };
+            return Some(format!(
+                "waiting for {}, which is held by {}{terms}",
+                text::name(name),
+                owner_label(&holder.owner)
+            ));
+        }
+        None
+    }
+
+    fn name(&self) -> impl Display {
+        text::name(self.names[0])
+    }
+}
+
+/// A sign of an outage in the result of a lookup.
+enum Obstacle {
+    /// No proxy is reachable, or none has a quorum.
+    Error(String),
+    NoResponse,
+    /// Reads succeed and grants do not, as with full nodes or without the counter server.
+    NoGrant,
+}
+
+/// Completes `work`, and runs `notice` meanwhile unless `is_silent` is set.
+pub(crate) async fn during<T>(
+    work: impl Future<Output = T>,
+    notice: impl Future<Output = Infallible>,
+    is_silent: bool,
+) -> T {
+    tokio::select! {
+        biased;
+        result = work => result,
+        never = notice, if !is_silent => match never {},
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds at which an outage is reported that fails every `step` seconds.
+    fn reports(step: usize) -> Vec<u64> {
+        let start = clock::now();
+        let mut notice = OutageNotice::new();
+        let is_reported = |second: &u64| {
+            let now = start + Duration::from_secs(*second);
+            notice.take_report(now, now)
+        };
+        (0..300).step_by(step).filter(is_reported).collect()
+    }
+
+    #[test]
+    fn reports_follow_the_elapsed_time_and_not_the_number_of_failures() {
+        assert_eq!(reports(1), [5, 65, 185]);
+        assert_eq!(reports(10), [10, 70, 190]);
+    }
+}
