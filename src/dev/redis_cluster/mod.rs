@@ -118,7 +118,10 @@ impl RedisCluster {
 
     fn assign_epochs_and_slots(&self, shards: usize) -> Result<(), DevError> {
         for member in 0..self.members().len() {
-            self.command(member, &["CLUSTER", "SET-CONFIG-EPOCH", &(member + 1).to_string()])?;
+            // A replica announces its primary's epoch. If that is below its own earlier one, Valkey
+            // ignores its messages as stale, so the primaries get the highest epochs.
+            let epoch = self.members().len() - member;
+            self.command(member, &["CLUSTER", "SET-CONFIG-EPOCH", &epoch.to_string()])?;
 
             if member < shards {
                 let first = (member * SLOT_COUNT / shards).to_string();
