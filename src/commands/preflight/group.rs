@@ -104,7 +104,7 @@ impl GroupReport {
         }
 
         // The order matters, because a check can rewrite the findings of earlier ones.
-        report.check_servers(config, &inspected, details);
+        report.check_servers(config, &inspected, members, details);
         stored.adapt_findings(&mut report.findings, &report.servers);
         report.check_lock_nodes(config, &observed, members, details);
         report.check_tls(config);
@@ -131,6 +131,7 @@ impl GroupReport {
         &mut self,
         config: &ProxyConfig,
         inspected: &[InspectedServer],
+        members: &MembershipView,
         details: &ServerDetails,
     ) {
         self.findings.extend(preflight::findings(&self.servers, config.nodes.timeout));
@@ -143,10 +144,13 @@ impl GroupReport {
             preflight::adapt_to_tls(&address.label(), &mut self.findings);
         }
 
+        let stored = members.stored_settings();
         let mut nodes = Vec::new();
         for ((address, probe), server) in addresses.iter().zip(&self.servers).zip(inspected) {
             let placement = details.placements.get(&probe.address);
-            nodes.push(InspectedNode { address, probe, placement, failure: server.failure });
+            let is_listed = stored.as_ref().is_none_or(|it| it.nodes.contains(&probe.address));
+            let failure = server.failure;
+            nodes.push(InspectedNode { address, probe, placement, failure, is_listed });
         }
         topology::adapt_findings(&mut self.findings, &nodes, config.get(FAILOVER_MARGIN));
     }

@@ -49,7 +49,8 @@ pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> Str
     note += &match nodes[0].topology() {
         Some(Topology::Slot { .. }) => format!(
             "locking stops for {after_failover} after a restart or an unplanned failover, but \
-             continues after CLUSTER FAILOVER"
+             continues after CLUSTER FAILOVER if no server has evicted a key since its start, and \
+             repl-backlog-size holds five seconds of writes"
         ),
         Some(_) => format!("locking stops for {after_failover} after a restart or failover"),
         None => format!(

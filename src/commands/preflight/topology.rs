@@ -27,11 +27,17 @@ pub(super) struct InspectedNode<'a> {
     pub placement: Option<&'a DiscoveredPrimary>,
     /// The reason why the node is unreachable, if it is.
     pub failure: Option<ConnectionFailure>,
+    /// Whether the stored node list has this hash slot, or no list is stored.
+    pub is_listed: bool,
 }
 
 impl InspectedNode<'_> {
     fn problem(&self) -> Option<HashSlotProblem> {
         self.placement?.problem
+    }
+
+    fn primary(&self) -> Option<&str> {
+        Some(&self.placement?.primary)
     }
 
     fn shares_primary(&self) -> bool {
@@ -125,7 +131,7 @@ fn explain(
     all: &[InspectedNode<'_>],
     scheme: &str,
 ) -> (&'static str, FindingSeverity, String) {
-    let primary = node.placement.map_or("", |placement| &placement.primary);
+    let primary = node.primary().unwrap_or_default();
 
     match problem {
         HashSlotProblem::SharedPrimary { .. } => {
@@ -161,7 +167,9 @@ fn explain_shared_primary(
     all: &[InspectedNode<'_>],
 ) -> (FindingSeverity, String) {
     let distinct: Vec<_> = all.iter().filter(|node| !node.shares_primary()).collect();
-    let has_quorum = Quorum::of(all.len()).is_some_and(|quorum| quorum.reached(distinct.len()));
+    let listed = all.iter().filter(|node| node.is_listed).count();
+    let voters = distinct.iter().filter(|node| node.is_listed).count();
+    let has_quorum = Quorum::of(listed).is_some_and(|quorum| quorum.reached(voters));
     let is_new = distinct.iter().all(|node| {
         node.probe.server.as_ref().is_ok_and(|server| server.marker == MembershipStatus::None)
     });
@@ -173,8 +181,18 @@ fn explain_shared_primary(
     }
 
     let severity = if has_quorum { FindingSeverity::Warning } else { FindingSeverity::Unsafe };
+    let unlisted = all.iter().find(|other| !other.is_listed && other.primary() == node.primary());
+    if let Some(unlisted) = unlisted {
+        let advice = format!(
+            "Remove {} from ?slots= and restart every proxy, or move it to another primary: it is \
+             not in the node list, but can take the vote of the primary that it shares",
+            unlisted.probe.address
+        );
+        return (severity, advice);
+    }
+
     let has_free_primary = slots.len() > distinct.len();
-    (severity, added_slot_advice(has_free_primary, slots))
+    (severity, added_slot_advice(has_free_primary, has_quorum, slots))
 }
 
 /// Returns the advice for a new cluster whose slots share a primary. `slots` has the highest slot of
@@ -194,7 +212,7 @@ fn new_slots_advice(slots: &[u16]) -> String {
 
 /// Returns the advice for slots in use that share a primary. Replacing them in the URL would start a
 /// second lock service.
-fn added_slot_advice(has_free_primary: bool, slots: &[u16]) -> String {
+fn added_slot_advice(has_free_primary: bool, has_quorum: bool, slots: &[u16]) -> String {
     let slots = Vec::from_iter(slots.iter().map(u16::to_string)).join(", ");
     let remedy = match has_free_primary {
         true => format!(
@@ -204,7 +222,17 @@ fn added_slot_advice(has_free_primary: bool, slots: &[u16]) -> String {
         ),
         false => "Add a shard, and move the hash slot to it".to_owned(),
     };
-    format!("{remedy}. Otherwise one more failure stops locking. Keep every slot in use in ?slots=")
+    let outlook = match has_quorum {
+        true => {
+            "Otherwise one more failure stops locking. To keep fewer than three shards, reduce the \
+             node list to one slot with `redlockd nodes set` before you move another slot"
+        }
+        false => {
+            "Until then, locking is stopped and the node list cannot change. To keep fewer than \
+             three shards, then reduce that list to one slot with `redlockd nodes set`"
+        }
+    };
+    format!("{remedy}. {outlook}. Keep every slot in use in ?slots=")
 }
 
 /// Returns a finding if one machine runs the Redis primaries of enough nodes to form a quorum.

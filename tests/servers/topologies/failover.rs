@@ -81,6 +81,43 @@ async fn planned_failovers_need_no_recovery_unless_no_proxy_observes_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_old_eviction_is_logged_at_a_failover_until_the_statistics_are_reset() {
+    let cluster = start_cluster(3, 1);
+    let on_member = |member, command: &str| {
+        cluster.command(member, &Vec::from_iter(command.split(' '))).unwrap().concat()
+    };
+    for (primary, slot) in SLOTS.into_iter().enumerate() {
+        on_member(primary, &format!("SET {} value EX 600", key_in(slot, "cached")));
+        on_member(primary, "CONFIG SET maxmemory-policy volatile-lru maxmemory 1");
+        until("the eviction", || async {
+            (!on_member(primary, "INFO stats").contains("evicted_keys:0")).then_some(())
+        })
+        .await;
+        on_member(primary, "CONFIG SET maxmemory-policy noeviction maxmemory 0");
+    }
+    let proxy = bootstrap_and_serve(&cluster.url(), &[]).await;
+    let lease = granted(&mut proxy.client().await, long_lease("job")).await;
+
+    cluster.fail_over(SLOTS[0]).unwrap();
+    proxy.wait_for_log("has evicted keys since its start").await;
+    wait_until_settled(&proxy, &cluster).await;
+
+    for member in 0..SLOTS.len() {
+        on_member(member, "CONFIG RESETSTAT");
+        wait_until_settled(&proxy, &cluster).await;
+    }
+    // A stalled machine can fail the proof for other reasons.
+    until("a lossless failover", || async {
+        cluster.wait_until_stable().unwrap();
+        cluster.fail_over(SLOTS[1]).unwrap();
+        wait_until_settled(&proxy, &cluster).await;
+        (proxy.metric_sum("redlock_node_lossless_failovers_total", "").await >= 1.0).then_some(())
+    })
+    .await;
+    assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lease_renewed_on_the_old_primary_ends_before_the_next_grant() {
     let ttl = Duration::from_secs(3);
     let margin = Duration::from_secs(8);

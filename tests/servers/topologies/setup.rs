@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use redlockd::dev::redis_cluster::RedisCluster;
+use redlockd::proto::AcquireRequest;
 
 use crate::fixture::*;
 use crate::support::certificates::Certificates;
@@ -72,6 +73,42 @@ fn a_cluster_with_two_shards_needs_one_slot() {
     let single = run_on_nodes("bootstrap", &format!("{}?slots=16383", cluster.url()), &flags);
     assert_contains(&single.stdout, &["1 of 1 node can vote"]);
     assert_contains(&single.stderr, &["single-node slot-16383", "5m 30s", "limits.max_ttl"]);
+    assert_contains(&single.stderr, &["has evicted a key", "repl-backlog-size"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_shrinks_to_one_shard_after_its_node_list() {
+    let cluster = start_cluster(3, 0);
+    let flags = ["--limits-max-ttl", "3s"];
+    let proxy = bootstrap_and_serve(&cluster.url(), &flags).await;
+    let check = || run_on_nodes("check", &cluster.url(), &flags).stdout;
+    let request = |name| AcquireRequest { ttl: seconds(3), ..request_for(name) };
+    let (_, first_token) = first_grant(&proxy, request("before")).await;
+
+    cluster.move_slot(SLOTS[0], 2).unwrap();
+    cluster.wait_until_stable().unwrap();
+    assert_contains(&check(), &["warning same-shard", "reduce the node list to one slot"]);
+
+    let reduced = run(&proxy, &["nodes", "set", "slot-16000"]);
+    assert_eq!(reduced.code, 0, "{}", reduced.stderr);
+    cluster.move_slot(SLOTS[1], 2).unwrap();
+    cluster.wait_until_stable().unwrap();
+    assert_contains(&check(), &["warning same-shard", "Remove slot-5000 from ?slots="]);
+
+    drop(proxy);
+    let url = format!("{}?slots=16000", cluster.url());
+    let proxy = patient_proxy(&url).flags(&flags).start().await;
+    let (_, last_token) = first_grant(&proxy, request("before")).await;
+    assert!(last_token > first_token);
+}
+
+/// Valkey ignores a new replica whose primary has a lower epoch than the replica had.
+#[test]
+fn the_primaries_of_a_new_cluster_have_the_highest_epochs() {
+    let cluster = start_cluster(1, 1);
+
+    let info = cluster.command(0, &["CLUSTER", "INFO"]).unwrap().concat();
+    assert_contains(&info, &["cluster_current_epoch:2", "cluster_my_epoch:2"]);
 }
 
 #[test]

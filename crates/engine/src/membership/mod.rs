@@ -76,7 +76,7 @@ pub use identity::anonymous_server::AnonymousServerConflict;
 pub use identity::replaced_server::DEFAULT_FAILOVER_MARGIN;
 pub use node_list::counter_handoff::FencingCounterHandoff;
 #[doc(hidden)]
-pub use recovery::lossless_failover::ReplicationReport;
+pub use recovery::lossless_failover::{ReplicationReport, UnprovenFailover};
 pub use recovery::redis_failover::ReplicationInfo;
 #[doc(hidden)]
 pub use recovery::resumption_detector::ResumptionDetector;

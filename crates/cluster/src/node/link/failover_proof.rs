@@ -4,9 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::membership::ReplicationReport;
+use redlockd_engine::membership::{ReplicationReport, UnprovenFailover};
 use redlockd_engine::nodes::membership_record::MembershipRecord;
 use redlockd_engine::voting::reply::Reply;
+use tracing::warn;
 
 use super::NodeLink;
 use super::operation_queue::Reachability;
@@ -33,6 +34,7 @@ impl NodeLink {
         }
 
         let deadline = self.env.now() + PROOF_TIMEOUT;
+        let mut reason = UnprovenFailover::Unreachable;
         while let Some(record) = MembershipRecord::parse(&text) {
             let new = self
                 .call_before_use(async {
@@ -43,13 +45,18 @@ impl NodeLink {
 
             let old = tokio::select! {
                 biased;
-                () = self.env.sleep_until(deadline) => break,
+                () = self.env.sleep_until(deadline) => {
+                    warn!(node = %self.address, %reason, "the failover counts as data loss");
+                    break;
+                }
                 old = self.read_replication(membership, connection, Some(record.run_id)) => old,
             };
-            let change = old.and_then(|old| {
+            let proof = old.ok_or(UnprovenFailover::Unreachable).and_then(|old| {
                 membership
                     .update(|view, node| view.prove_lossless_failover(node, &text, &old, &new))
             });
+            reason = proof.as_ref().err().copied().unwrap_or(UnprovenFailover::NotStored);
+            let change = proof.ok();
             if change.is_none() {
                 self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await;
             }

@@ -5,6 +5,7 @@
 //!
 //! See `docs/design/protocol/topologies.md`, "Lossless failover".
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,19 +76,69 @@ impl ReplicationReport {
         self.run_id == record.run_id && !self.is_primary && self.replid == new.replid
     }
 
-    /// Returns whether this demoted server has joined `new` by a partial resynchronization.
-    fn has_resynchronized_partially(&self, new: &Self) -> bool {
+    /// Checks that this demoted server has joined `new` by a partial resynchronization.
+    fn check_partial_resynchronization(&self, new: &Self) -> Result<(), UnprovenFailover> {
         let mut has_same_history = self.previous == new.previous;
         if mutant!("proof-ignores-the-history") {
             has_same_history = true;
         }
+        require(has_same_history, UnprovenFailover::History)?;
 
         let mut has_kept_backlog = self.backlog_start < new.previous.1;
         if mutant!("proof-ignores-the-backlog") {
             has_kept_backlog = true;
         }
-        has_same_history && has_kept_backlog
+        require(has_kept_backlog, UnprovenFailover::Backlog)
     }
+}
+
+/// The condition of a lossless failover that does not hold. This type is not offered to users.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnprovenFailover {
+    /// The old primary's `INFO` could not be read.
+    Unreachable,
+    /// The old primary does not follow the new one.
+    NotDemoted,
+    /// The servers' replication histories differ.
+    History,
+    /// The old primary's backlog starts after the failover.
+    Backlog,
+    /// Either server reports evicted keys.
+    Evictions,
+    /// A third server may have been the primary meanwhile.
+    NoRecentVote,
+    /// Keys may expire early on the new primary.
+    Clocks,
+    /// The proof holds, but could not be stored.
+    NotStored,
+}
+
+impl fmt::Display for UnprovenFailover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unreachable => "the old primary is unreachable",
+            Self::NotDemoted => "the old primary has not become a replica of the new one",
+            Self::History => "the old primary has not resynchronized partially with the new one",
+            Self::Backlog => {
+                "the old primary's replication backlog does not reach back to the failover; \
+                 repl-backlog-size must hold five seconds of writes"
+            }
+            Self::Evictions => {
+                "the old or the new primary has evicted keys since its start; \
+                 docs/cluster-and-sentinel.md shows how to reset that count"
+            }
+            Self::NoRecentVote => "this proxy has seen no recent vote of the old primary",
+            Self::Clocks => {
+                "the servers' clocks differ, or the new primary responds too slowly to compare them"
+            }
+            Self::NotStored => "the new primary has refused the update of its membership record",
+        })
+    }
+}
+
+fn require(condition: bool, otherwise: UnprovenFailover) -> Result<(), UnprovenFailover> {
+    if condition { Ok(()) } else { Err(otherwise) }
 }
 
 fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
@@ -105,8 +156,8 @@ impl MembershipView {
         !self.resumes()
     }
 
-    /// Returns the update that lets the promoted server `new` keep the node's incarnation, or
-    /// `None` if the failover is not proven lossless. `text` is the membership record on `new`.
+    /// Returns the update that lets the promoted server `new` keep the node's incarnation, or the
+    /// first condition that does not hold. `text` is the membership record on `new`.
     ///
     /// Call this before [`Self::on_connected`], while the view still describes the old primary.
     #[doc(hidden)]
@@ -116,27 +167,27 @@ impl MembershipView {
         text: &str,
         old: &ReplicationReport,
         new: &ReplicationReport,
-    ) -> Option<MembershipRecordChange> {
-        let record = MembershipRecord::parse(text).filter(|record| new.may_succeed(record))?;
+    ) -> Result<MembershipRecordChange, UnprovenFailover> {
+        let record = MembershipRecord::parse(text).filter(|record| new.may_succeed(record));
+        let record = record.ok_or(UnprovenFailover::History)?;
+        require(old.is_demoted_to(new, &record), UnprovenFailover::NotDemoted)?;
+        old.check_partial_resynchronization(new)?;
 
         let mut has_evicted = old.has_evicted || new.has_evicted;
         if mutant!("proof-ignores-evictions") {
             has_evicted = false;
         }
-        let is_proven = old.is_demoted_to(new, &record)
-            && old.has_resynchronized_partially(new)
-            && self.has_voted_recently(node, &record, new.clock.received)
-            && self.clocks_agree(node, old.clock, new.clock)
-            && !has_evicted;
-        if !is_proven {
-            return None;
-        }
+        require(!has_evicted, UnprovenFailover::Evictions)?;
+
+        let has_voted = self.has_voted_recently(node, &record, new.clock.received);
+        require(has_voted, UnprovenFailover::NoRecentVote)?;
+        require(self.clocks_agree(node, old.clock, new.clock), UnprovenFailover::Clocks)?;
 
         // Editing the text keeps the fields that `MembershipRecord` lacks.
         let moved = text
             .replacen(&format!(" run_id={}", record.run_id), &format!(" run_id={}", new.run_id), 1)
             .replacen(&format!(" replid={}", record.replid), &format!(" replid={}", new.replid), 1);
-        Some(MembershipRecordChange { expected: text.into(), new: moved.into(), lift: None })
+        Ok(MembershipRecordChange { expected: text.into(), new: moved.into(), lift: None })
     }
 
     fn has_voted_recently(
