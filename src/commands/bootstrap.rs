@@ -7,6 +7,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::shared_reasons;
+use redlock_types::text::format_duration;
 use redlockd_cli::{OUTAGE_NOTICE_DELAY, output};
 use redlockd_cluster::coordinator::ServerHealth;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter};
@@ -141,24 +143,24 @@ impl Bootstrap {
             reasons.push(format!("cannot use {}", self.unreachable.join(", ")));
         }
 
-        let time_left = humantime::format_duration(time_left);
+        let time_left = format_duration(time_left);
         output::note(format_args!("retrying for another {time_left}: {}", reasons.join("\n  ")));
     }
 
     /// Returns the reasons why the groups that have started are not ready.
     fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
-        for (index, group) in self.groups.iter().enumerate() {
-            if !self.unstarted.contains_key(&index) {
-                problems.extend(group_problems(group, &self.groups));
-            }
-        }
-        problems
+        self.started_groups().flat_map(|group| group_problems(group, &self.groups)).collect()
+    }
+
+    fn started_groups(&self) -> impl Iterator<Item = &NodeGroup> {
+        let groups = self.groups.iter().enumerate();
+        groups.filter(|(index, _)| !self.unstarted.contains_key(index)).map(|(_, group)| group)
     }
 
     fn describe_failure(&self) -> String {
         let mut lines = self.problems();
-        if !lines.is_empty() {
+        // Other problems, such as a wrong counter server, are no reason to start over.
+        if self.started_groups().any(|group| !node_problems(group).is_empty()) {
             lines.push(format!(
                 "bootstrapping requires that every server responds and that none holds redlockd \
                  data; run `redlockd check` to inspect them. {STARTING_OVER}"
@@ -194,8 +196,8 @@ impl Bootstrap {
     }
 }
 
-/// Returns the reason for each node of `group` that cannot vote, or else why it is not ready.
-fn group_problems(group: &NodeGroup, groups: &NodeGroupRouter) -> Vec<String> {
+/// Returns one line for each reason why nodes of `group` cannot vote.
+fn node_problems(group: &NodeGroup) -> Vec<String> {
     let mut problems = Vec::new();
     for node in group.nodes() {
         let is_new = matches!(node.status.vote_status, Some(VoteStatus::New { .. }));
@@ -208,8 +210,14 @@ fn group_problems(group: &NodeGroup, groups: &NodeGroupRouter) -> Vec<String> {
             },
             (_, why) => why,
         };
-        problems.push(format!("{}: {why}", node.address));
+        problems.push((node.address, why));
     }
+    shared_reasons::lines(problems)
+}
+
+/// Returns the reasons why nodes of `group` cannot vote, or else why it is not ready.
+fn group_problems(group: &NodeGroup, groups: &NodeGroupRouter) -> Vec<String> {
+    let mut problems = node_problems(group);
 
     // The group's own reasons repeat those of its nodes.
     if problems.is_empty() {

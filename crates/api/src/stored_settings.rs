@@ -46,7 +46,9 @@ fn group_option(group: &str) -> String {
 
 fn describe(setting: &str, is_changing: bool, target: &str, configured: &str) -> String {
     let verb = if is_changing { "is changing to" } else { "is" };
-    format!("the {setting} in effect {verb} {target}, but this proxy's file has {configured}")
+    format!(
+        "the {setting} in effect {verb} {target}, but this proxy is configured with {configured}"
+    )
 }
 
 fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, String) {
@@ -67,7 +69,7 @@ fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, Stri
         {
             format!(
                 "To add the standby nodes, {command}. To drop them, wait for max_ttl after their \
-                 removal, then delete them from the file and stop their servers"
+                 removal, then delete them from nodes.urls and stop their servers"
             )
         }
         None => format!("Correct nodes.urls, or {command}"),

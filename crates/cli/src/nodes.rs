@@ -17,8 +17,10 @@ use crate::json::{JsonObject, millis};
 use crate::output;
 use crate::settings::{SetNodesArgs, set_nodes};
 use crate::wall_time::wall_clock;
+use redlock_types::shared_reasons;
+use redlockd_format::counts::count;
 use redlockd_format::duration::{format_proto_duration, from_proto};
-use redlockd_format::health::{loss_history, state_name, word};
+use redlockd_format::health::{loss_history, state_name, summarize_nodes, word};
 use redlockd_format::settings;
 
 /// Arguments of `redlockd nodes`.
@@ -64,7 +66,7 @@ pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
             response.nodes.iter().map(|node| node_with_settings(node, &response).into()),
         )
     } else {
-        let mut lines = vec![nodes_text(&response)];
+        let mut lines = vec![summary_text(&response), String::new(), nodes_text(&response)];
         lines.extend(settings::rejected_config(&response));
         output::lines(&lines.join("\n"))
     };
@@ -92,36 +94,48 @@ const TABLE: Table = Table::wrapping(&[
     (7, Alignment::Right),
 ]);
 
+/// Formats whether locks are granted, followed by the servers' problems and the next step.
+fn summary_text(response: &ListNodesResponse) -> String {
+    let summary = summarize_nodes(response);
+    let mut lines = vec![wrapped(&summary.sentence, 0)];
+    lines.extend(summary.wrong.iter().map(|problem| list_item(problem)));
+
+    let standby = response.nodes.iter().filter(|node| node.standby);
+    let reasons = shared_reasons::lines(standby.map(|node| (&node.node, &node.detail)));
+    lines.extend(reasons.iter().map(|reason| list_item(reason)));
+
+    lines.extend(summary.step.map(|step| wrapped(&format!("Next step: {step}"), 0)));
+    lines.join("\n")
+}
+
+fn list_item(text: &str) -> String {
+    format!("- {}", wrapped(text, 2))
+}
+
 /// Formats the state of the Redis servers as text, with one table per group of nodes.
 fn nodes_text(response: &ListNodesResponse) -> String {
     if response.groups.len() < 2 {
-        return table(
-            response.nodes.iter(),
-            response.voting,
-            response.quorum,
-            response.groups.first(),
-        );
+        return table(response.nodes.iter(), response.groups.first());
     }
 
     let tables = response.groups.iter().map(|group| {
         let servers = response.nodes.iter().filter(|node| node.group == group.name);
-        format!("GROUP {}\n{}", group.name, table(servers, group.voting, group.quorum, Some(group)))
+        format!("{}\n{}", group_heading(group), table(servers, Some(group)))
     });
     tables.collect::<Vec<_>>().join("\n\n")
 }
 
-/// Formats one node group as a table with a row per Redis server.
-///
-/// Each row includes the server's problems. The group's stored settings and a quorum summary follow
-/// the table.
+fn group_heading(group: &GroupStatus) -> String {
+    let GroupStatus { name, voting, nodes, quorum, .. } = group;
+    let locks = if group.not_ready.is_empty() { "grants locks" } else { "grants no locks" };
+    let listed = count(u64::from(*nodes), "node");
+    wrapped(&format!("GROUP {name} {locks}: {voting} of {listed} can vote (quorum: {quorum})"), 0)
+}
+
+/// Formats one node group as a table with a row per Redis server, followed by its stored settings.
 ///
 /// `group` is `None` if the proxy is too old to report groups.
-fn table<'a>(
-    servers: impl Iterator<Item = &'a NodeStatus>,
-    voting: u32,
-    quorum: u32,
-    group: Option<&GroupStatus>,
-) -> String {
+fn table<'a>(servers: impl Iterator<Item = &'a NodeStatus>, group: Option<&GroupStatus>) -> String {
     let (counter, nodes): (Vec<_>, Vec<_>) =
         servers.partition(|node| node.role() == NodeRole::Fence);
     let mut lines = vec![TABLE.row(&["NODE", "STATE", "ROUND TRIP", "CLOCK", "UPTIME", "VERSION"])];
@@ -134,10 +148,6 @@ fn table<'a>(
     if let Some(stored) = group.and_then(|group| group.settings.as_ref()) {
         lines.extend(settings::lines(stored));
     }
-
-    let listed = group.map_or(nodes.len(), |group| group.nodes as usize);
-    let noun = if listed == 1 { "node" } else { "nodes" };
-    lines.push(format!("{voting} of {listed} {noun} can vote (quorum: {quorum})"));
     lines.join("\n")
 }
 
@@ -151,18 +161,6 @@ fn role(node: &NodeStatus) -> &'static str {
 
 fn micros(duration: Option<prost_types::Duration>) -> Option<u128> {
     from_proto(duration).map(|duration| duration.as_micros())
-}
-
-/// Returns the explanation of a Redis node's state.
-///
-/// If the node is temporarily excluded from quorums, the text starts with the time at which the
-/// exclusion ends.
-fn detail(node: &NodeStatus) -> String {
-    let Some(left) = from_proto(node.quarantine_left) else {
-        return node.detail.clone();
-    };
-    let until = humantime::format_rfc3339_seconds(wall_clock() + left);
-    format!("until {until}: {}", node.detail)
 }
 
 fn node_json(node: &NodeStatus) -> JsonObject {
@@ -236,9 +234,8 @@ fn notes(node: &NodeStatus) -> Vec<String> {
         notes.push(format!("primary {}", node.primary));
     }
 
-    let detail = detail(node);
-    if !detail.is_empty() {
-        notes.push(detail);
+    if let Some(left) = from_proto(node.quarantine_left) {
+        notes.push(format!("until {}", humantime::format_rfc3339_seconds(wall_clock() + left)));
     }
 
     if node.restarts > 0 {

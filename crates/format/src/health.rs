@@ -5,9 +5,10 @@ use std::fmt;
 use std::time::Duration;
 
 use redlock_proto::{ListNodesResponse, NodeRole, NodeState, NodeStatus, OverviewResponse};
+use redlock_types::shared_reasons;
 
-use super::counts::count;
 use super::duration::{format_duration, from_proto};
+use super::headline::{headline, is_full, is_shutting_down, readiness_of};
 
 /// The time for which a possible loss of locks lowers the health level. The alerts last as long.
 const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(600);
@@ -29,9 +30,9 @@ pub enum HealthLevel {
 pub struct HealthSummary {
     /// Overall health level.
     pub mood: HealthLevel,
-    /// One-line statement of whether locks can be granted.
+    /// One-line statement of whether locks can be granted and, if not, leases can be renewed.
     pub sentence: String,
-    /// One description per unhealthy server, most urgent first.
+    /// One description per problem, which lists its servers. The most urgent comes first.
     pub wrong: Vec<String>,
     /// Suggested first troubleshooting step, or `None` if there is nothing to fix.
     pub step: Option<String>,
@@ -43,7 +44,33 @@ pub fn summarize_health(
     overview: &OverviewResponse,
     nodes: Option<&ListNodesResponse>,
 ) -> HealthSummary {
-    let sentence = headline(overview, nodes);
+    let mut summary = summarize(overview, nodes);
+    if summary.mood == HealthLevel::Good {
+        return summary;
+    }
+
+    match nodes {
+        // A listed node that has no address in this proxy's configuration appears in no other way.
+        Some(nodes) if !nodes.nodes.iter().any(is_unhealthy) => {
+            let settings = nodes.groups.iter().flat_map(|group| &group.settings);
+            summary.wrong.extend(settings.flat_map(|settings| settings.differences.clone()));
+        }
+        Some(_) => {}
+        None => {
+            let step = "Run `redlockd nodes` to see the state of each node.";
+            summary.step.get_or_insert_with(|| step.to_owned());
+        }
+    }
+    summary
+}
+
+/// Summarises the health like [`summarize_health`], from the list of nodes alone.
+#[doc(hidden)]
+pub fn summarize_nodes(nodes: &ListNodesResponse) -> HealthSummary {
+    summarize(&readiness_of(nodes), Some(nodes))
+}
+
+fn summarize(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> HealthSummary {
     let level = if !overview.not_ready.is_empty() {
         HealthLevel::Bad
     } else if overview.voting == overview.nodes && overview.groups_not_ready.is_empty() {
@@ -52,60 +79,46 @@ pub fn summarize_health(
         HealthLevel::Fair
     };
 
-    let unhealthy: Vec<&NodeStatus> =
-        nodes.into_iter().flat_map(failing_nodes_first).filter(is_unhealthy).collect();
-    let step = match unhealthy.first() {
-        _ if overview.not_ready.iter().any(|why| why == SHUTTING_DOWN) => {
-            Some("Use another proxy: this one is shutting down.".to_owned())
-        }
-        Some(node) => Some(step(node)),
-        None if level == HealthLevel::Good => None,
-        None => Some("Run `redlockd nodes` to see the state of each node.".to_owned()),
+    let problems = nodes.map(Problem::all).unwrap_or_default();
+    let mut summary = HealthSummary {
+        mood: level,
+        sentence: headline(overview, nodes),
+        wrong: problems.iter().map(ToString::to_string).collect(),
+        step: first_step(overview, &problems),
     };
-
-    let mut problems: Vec<String> = unhealthy.into_iter().map(describe_problem).collect();
-    if problems.is_empty() && level != HealthLevel::Good {
-        // A listed node that has no address in this proxy's file appears in no other way.
-        let settings =
-            nodes.iter().flat_map(|nodes| &nodes.groups).flat_map(|group| &group.settings);
-        problems.extend(settings.flat_map(|settings| settings.differences.clone()));
-    }
-
-    let mut summary = HealthSummary { mood: level, sentence, wrong: problems, step };
-    for node in nodes.iter().flat_map(|nodes| &nodes.nodes) {
-        summary.add_recent_losses(node);
+    if let Some(nodes) = nodes {
+        summary.add_recent_losses(&nodes.nodes);
     }
     summary
 }
 
-/// Returns the sentence that states whether locks can be granted.
-fn headline(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
-    let OverviewResponse { not_ready, voting, quorum, groups_not_ready, .. } = overview;
-    if !not_ready.is_empty() {
-        return format!("No locks are granted: {}.", not_ready.join("; "));
-    }
-    if !groups_not_ready.is_empty() {
-        let groups = groups_not_ready.join("; ");
-        return format!("Locks are granted, except in these node groups: {groups}.");
+fn first_step(overview: &OverviewResponse, problems: &[Problem<'_>]) -> Option<String> {
+    if is_shutting_down(overview) {
+        return Some("Use another proxy: this one is shutting down.".to_owned());
     }
 
-    let listed = count(u64::from(overview.nodes), "node");
-    let votes = format!("{voting} of {listed} can vote (quorum: {quorum})");
-    if nodes.is_some_and(|nodes| nodes.groups.len() > 1) {
-        format!("Locks are granted. In the least healthy node group, {votes}.")
-    } else {
-        format!("Locks are granted. {votes}.")
-    }
+    // If a quorum votes, no repair of a node lets the proxy grant locks again.
+    let has_enough_nodes = !overview.not_ready.is_empty() && overview.voting >= overview.quorum;
+    let mut relevant =
+        problems.iter().filter(|it| !has_enough_nodes || it.servers[0].role() == NodeRole::Fence);
+    step(&relevant.next()?.servers)
 }
 
 impl HealthSummary {
-    fn add_recent_losses(&mut self, node: &NodeStatus) {
-        for loss in PossibleLoss::of(node).filter(|loss| loss.age < LOSS_WARNING_PERIOD) {
-            self.wrong.push(format!("{} {loss}, and may have lost locks", node.node));
-            self.step.get_or_insert_with(|| loss.advice.to_owned());
-            if self.mood == HealthLevel::Good {
-                self.mood = HealthLevel::Fair;
+    fn add_recent_losses(&mut self, nodes: &[NodeStatus]) {
+        let mut losses = Vec::new();
+        for node in nodes {
+            for loss in PossibleLoss::of(node).filter(|loss| loss.age < LOSS_WARNING_PERIOD) {
+                losses.push((&node.node, loss.to_string()));
+                self.step.get_or_insert_with(|| loss.advice.to_owned());
             }
+        }
+
+        if !losses.is_empty() && self.mood == HealthLevel::Good {
+            self.mood = HealthLevel::Fair;
+        }
+        for loss in shared_reasons::group(losses) {
+            self.wrong.push(format!("{} {}, and may have lost locks", loss.nodes, loss.reason));
         }
     }
 }
@@ -147,11 +160,6 @@ pub fn loss_history(node: &NodeStatus) -> Vec<String> {
     PossibleLoss::of(node).map(|loss| loss.to_string()).collect()
 }
 
-/// The reason that a proxy gives for not being ready while it shuts down.
-///
-/// The text must match the `not_ready` entry that the coordinator produces.
-const SHUTTING_DOWN: &str = "shutting down";
-
 /// Returns the servers, sorted by how urgently they need repair. Servers in the same state keep
 /// their order.
 pub fn failing_nodes_first(nodes: &ListNodesResponse) -> Vec<&NodeStatus> {
@@ -168,7 +176,7 @@ pub fn cluster_label(addresses: &[String]) -> String {
     }
 }
 
-fn is_unhealthy(node: &&NodeStatus) -> bool {
+fn is_unhealthy(node: &NodeStatus) -> bool {
     node.state() != NodeState::Up && !node.standby
 }
 
@@ -206,36 +214,74 @@ pub fn word(state: NodeState) -> &'static str {
     }
 }
 
-/// Describes an unhealthy server in one line, such as `r3:6379 is down: connection refused`.
-///
-/// The state name is not repeated if the reason starts with it.
-fn describe_problem(node: &NodeStatus) -> String {
-    let state = state_name(node);
-    let role = if node.role() == NodeRole::Fence { "The fencing counter " } else { "" };
-    let reason = match node.detail.strip_prefix(state) {
-        Some(rest) => rest.trim_start_matches([':', ' ']),
-        None => &node.detail,
-    };
-    format!("{role}{} is {state}: {reason}", node.node)
+/// A problem, and the servers that have it. They have the same role and state.
+struct Problem<'a> {
+    /// Never empty.
+    servers: Vec<&'a NodeStatus>,
+    addresses: String,
+    /// The state and its reason, such as `down: connection refused`.
+    condition: String,
 }
 
-/// Returns the first troubleshooting step for an unhealthy server. Keep it consistent with
-/// `docs/troubleshooting.md`.
-fn step(node: &NodeStatus) -> String {
-    let address = if node.primary.is_empty() { &node.node } else { &node.primary };
+impl<'a> Problem<'a> {
+    /// Returns the problems of the unhealthy servers, the most urgent first.
+    fn all(nodes: &'a ListNodesResponse) -> Vec<Self> {
+        let mut problems = Vec::new();
+        for role in [NodeRole::Lock, NodeRole::Unspecified, NodeRole::Fence] {
+            let unhealthy = nodes.nodes.iter().filter(|it| it.role() == role && is_unhealthy(it));
+            let servers = Vec::from_iter(unhealthy);
 
-    match (node.state(), node.role()) {
-        (NodeState::Down, NodeRole::Fence) => {
-            format!(
-                "Restart the fencing counter's Redis server at {}, or start an empty server at \
-                 that address. Fencing tokens keep increasing either way.",
-                node.node
-            )
+            let conditions = servers.iter().map(|server| (&server.node, condition(server)));
+            problems.extend(shared_reasons::group(conditions).into_iter().map(|shared| Self {
+                servers: shared.positions.iter().map(|position| servers[*position]).collect(),
+                addresses: shared.nodes,
+                condition: shared.reason,
+            }));
         }
-        (NodeState::Down, _) if !node.primary.is_empty() => format!(
-            "Start the primary of {}, last found at {address}, or promote one of its replicas. If \
-             it is running, fix the reported error.",
-            node.node
+        problems.sort_by_key(|problem| urgency(problem.servers[0]));
+        problems
+    }
+}
+
+impl fmt::Display for Problem<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.servers[0].role() == NodeRole::Fence {
+            f.write_str("The fencing counter ")?;
+        }
+        let verb = if self.addresses.contains(", ") { "are" } else { "is" };
+        write!(f, "{} {verb} {}", self.addresses, self.condition)
+    }
+}
+
+/// Returns a server's state and its reason, such as `down: connection refused`.
+#[doc(hidden)]
+pub fn condition(node: &NodeStatus) -> String {
+    let state = state_name(node);
+
+    // Most reasons already start with the state, so do not repeat it.
+    match node.detail.as_str() {
+        "" => state.to_owned(),
+        reason if reason.starts_with(state) => reason.to_owned(),
+        reason => format!("{state}: {reason}"),
+    }
+}
+
+/// Returns the first troubleshooting step for servers that share a problem, or `None` if the
+/// problem's description already has it. Keep it consistent with `docs/troubleshooting.md`.
+fn step(servers: &[&NodeStatus]) -> Option<String> {
+    let first = servers[0];
+    let names = Vec::from_iter(servers.iter().map(|server| &*server.node)).join(", ");
+    let address = Vec::from_iter(servers.iter().map(|server| current_address(server))).join(", ");
+    let noun = if servers.len() == 1 { "server" } else { "servers" };
+
+    Some(match (first.state(), first.role()) {
+        (NodeState::Down, NodeRole::Fence) => format!(
+            "Restart the fencing counter's Redis server at {names}, or start an empty server at \
+             that address. Fencing tokens keep increasing either way."
+        ),
+        (NodeState::Down, _) if !first.primary.is_empty() => format!(
+            "Start the primary of {names}, last found at {address}, or promote one of its \
+             replicas. If it is running, fix the reported error."
         ),
         // A slot or a Sentinel service has a name instead of a `host:port` or a socket path.
         (NodeState::Down, _) if !address.contains([':', '/']) => format!(
@@ -243,46 +289,52 @@ fn step(node: &NodeStatus) -> String {
              running, or fix the reported error."
         ),
         (NodeState::Down | NodeState::Unspecified | NodeState::Up, _) => {
-            format!("Start the Redis server at {address}, or fix the reported connection error.")
+            format!("Start the Redis {noun} at {address}, or fix the reported connection error.")
         }
-        (NodeState::Silent | NodeState::Suspended, _) => {
-            format!(
-                "Find out why the Redis server at {address} responds slowly or not at all: check \
-                 `redis-cli SLOWLOG GET`, background saves and disk space."
-            )
+        (NodeState::Silent | NodeState::Suspended, _) => format!(
+            "Find out why Redis responds slowly or not at all at {address}: check `redis-cli \
+             SLOWLOG GET`, background saves and disk space."
+        ),
+        (NodeState::Unfit, _) if is_full(first) => {
+            format!("Raise `maxmemory` or free memory on the Redis {noun} at {address}.")
         }
         (NodeState::Unfit, _) => {
-            format!("Run `redlockd check` for advice on how to fix the Redis server at {address}.")
+            format!("Run `redlockd check` for advice on how to fix the Redis {noun} at {address}.")
         }
-        (NodeState::Quarantined, _) => quarantine_step(node),
-    }
+        (NodeState::Quarantined, _) => return quarantine_step(servers, &names),
+    })
 }
 
-fn quarantine_step(node: &NodeStatus) -> String {
-    if from_proto(node.evicted_ago).is_some_and(|age| age < LOSS_WARNING_PERIOD) {
-        return format!(
-            "Stop the evictions on node {}, which restart its recovery: give Redis more memory, or \
-             set `maxmemory-policy noeviction`. To keep locking despite evictions, run `redlockd \
-             nodes on-data-loss resume`; an evicted lock can then have two holders.",
-            node.node
-        );
+fn current_address(node: &NodeStatus) -> &str {
+    if node.primary.is_empty() { &node.node } else { &node.primary }
+}
+
+fn quarantine_step(nodes: &[&NodeStatus], names: &str) -> Option<String> {
+    let (noun, pronoun) = if nodes.len() == 1 { ("node", "It") } else { ("nodes", "They") };
+
+    let mut evictions = nodes.iter().filter_map(|node| from_proto(node.evicted_ago));
+    if evictions.any(|age| age < LOSS_WARNING_PERIOD) {
+        return Some(format!(
+            "Stop the evictions on {noun} {names}, which restart the recovery: give Redis more \
+             memory, or set `maxmemory-policy noeviction`. To keep locking despite evictions, run \
+             `redlockd nodes on-data-loss resume`; an evicted lock can then have two holders."
+        ));
     }
 
-    match from_proto(node.quarantine_left) {
-        Some(left) => format!(
-            "Wait for node {} to recover. It will vote again automatically within {}.",
-            node.node,
-            format_duration(left)
-        ),
-        None if node.recovering => {
-            format!("Wait for node {} to recover. It will vote again automatically.", node.node)
-        }
-        None => format!("Run `redlockd nodes` to see what node {} is waiting for.", node.node),
-    }
+    let within = match nodes.iter().filter_map(|node| from_proto(node.quarantine_left)).max() {
+        Some(left) => format!(" within {}", format_duration(left)),
+        None if nodes[0].recovering => String::new(),
+        None => return None,
+    };
+    Some(format!(
+        "Wait for {noun} {names} to recover. {pronoun} will vote again automatically{within}."
+    ))
 }
 
 #[cfg(test)]
 mod tests {
+    use redlock_proto::GroupStatus;
+
     use super::*;
 
     fn overview(not_ready: &[&str], voting: u32) -> OverviewResponse {
@@ -310,10 +362,86 @@ mod tests {
         assert_eq!(bad.sentence, "No locks are granted: 2 nodes can vote, 3 are needed.");
         assert!(bad.mood == HealthLevel::Bad && bad.step.unwrap().contains("redlockd nodes"));
         assert!(
-            summarize_health(&overview(&[SHUTTING_DOWN], 5), None)
+            summarize_health(&overview(&["shutting down"], 5), None)
                 .step
                 .unwrap()
                 .contains("another proxy")
+        );
+    }
+
+    fn group(name: &str, voting: u32, not_ready: &[&str]) -> GroupStatus {
+        let not_ready = not_ready.iter().map(ToString::to_string).collect();
+        GroupStatus { name: name.into(), voting, quorum: 2, nodes: 3, not_ready, settings: None }
+    }
+
+    /// Summarises one group of three nodes, of which `failing` do not vote.
+    fn summarize_group(failing: Vec<NodeStatus>, not_ready: &[&str]) -> HealthSummary {
+        let voting = 3 - failing.len() as u32;
+        let (groups, nodes) = (vec![group("", voting, not_ready)], failing);
+        summarize_nodes(&ListNodesResponse { nodes, voting, quorum: 2, groups, ..<_>::default() })
+    }
+
+    #[test]
+    fn only_a_lack_of_memory_lets_nodes_without_a_quorum_renew_leases() {
+        let rejecting = |error: &str| {
+            let detail = format!("the server rejects writes: {error}");
+            let nodes = [1, 2].map(|number| node(number, NodeState::Unfit, &detail));
+            summarize_group(nodes.into(), &["1 votes", &format!("r1:6379 rejects writes: {error}")])
+        };
+
+        let full = rejecting("OOM no memory");
+        assert_eq!(
+            full.sentence,
+            "No locks are granted: 1 votes; Redis is out of memory. Held leases can still be renewed."
+        );
+        assert_eq!(
+            full.wrong,
+            ["r1:6379, r2:6379 are unfit: the server rejects writes: OOM no memory"]
+        );
+        assert!(full.step.unwrap().contains("maxmemory"));
+        assert!(rejecting("MISCONF no disk").sentence.contains("cannot be renewed"));
+    }
+
+    #[test]
+    fn a_failed_node_does_not_distract_from_a_counter_conflict() {
+        let summary = summarize_group(vec![node(1, NodeState::Down, "refused")], &["a conflict"]);
+        assert_eq!(
+            summary.sentence,
+            "No locks are granted: a conflict. Held leases can still be renewed."
+        );
+        assert_eq!(summary.step, None);
+    }
+
+    #[test]
+    fn quarantines_that_end_at_different_times_are_one_problem() {
+        let quarantined = |number, seconds| NodeStatus {
+            quarantine_left: Some(redlock_proto::proto_duration(Duration::from_secs(seconds))),
+            ..node(
+                number,
+                NodeState::Quarantined,
+                &format!("quarantined for another {seconds}s: x"),
+            )
+        };
+        let summary = summarize_group(vec![quarantined(1, 50), quarantined(2, 48)], &["1 votes"]);
+        assert_eq!(summary.wrong, ["r1:6379, r2:6379 are quarantined for another 48s to 50s: x"]);
+        assert!(summary.step.unwrap().ends_with("within 50s."));
+    }
+
+    #[test]
+    fn a_failed_group_is_named_with_the_fate_of_its_leases() {
+        let groups = vec![group("default", 1, &["1 votes"]), group("eu", 3, &["no counter"])];
+        let mut nodes = ListNodesResponse { groups, voting: 1, quorum: 2, ..<_>::default() };
+        assert_eq!(
+            summarize_nodes(&nodes).sentence,
+            "No locks are granted: 1 votes; no counter. Held leases can still be renewed, except in \
+             these node groups: default."
+        );
+
+        nodes.groups[0] = group("default", 3, &[]);
+        assert_eq!(
+            summarize_nodes(&nodes).sentence,
+            "Locks are granted, except in these node groups: eu: no counter. Held leases can still \
+             be renewed."
         );
     }
 
@@ -335,12 +463,12 @@ mod tests {
     #[test]
     fn advice_for_a_slot_names_its_primary() {
         let slot = NodeStatus { node: "slot-5000".into(), ..node(1, NodeState::Down, "") };
-        assert!(step(&slot).starts_with("No primary of slot-5000"));
+        assert!(step(&[&slot]).unwrap().starts_with("No primary of slot-5000"));
 
         for state in [NodeState::Down, NodeState::Silent, NodeState::Unfit] {
             let found =
                 NodeStatus { primary: "r7:6379".into(), state: state.into(), ..slot.clone() };
-            assert!(step(&found).contains("at r7:6379"), "{state:?}");
+            assert!(step(&[&found]).unwrap().contains("at r7:6379"), "{state:?}");
         }
     }
 

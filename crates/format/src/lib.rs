@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 
 pub mod counts;
 pub mod duration;
+mod headline;
 pub mod health;
 pub mod history;
 pub mod holder;

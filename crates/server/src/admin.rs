@@ -11,12 +11,13 @@ use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use redlock_types::shared_reasons;
 use redlockd_cluster::coordinator::{ReadinessCheck, ServerStatusSnapshot};
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::task::spawn_boxed;
 use redlockd_engine::admission::permissions::Permission;
-use redlockd_format::health::state_name;
+use redlockd_format::health::condition;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -199,23 +200,34 @@ fn append_node_states(text: &mut String, groups: &NodeGroupRouter) {
             text.push_str(&format!("group {}: {state}\n", group.name));
         }
 
-        for node in group.nodes() {
-            text.push_str(&format!("node {}: {}\n", node.address, describe(&node)));
-        }
+        append_lock_nodes(text, &group.nodes());
         if let Some(fence) = group.fence() {
             text.push_str(&format!("fence {}: {}\n", fence.address, describe(&fence)));
         }
     }
 }
 
-fn describe(server: &ServerStatusSnapshot) -> String {
-    let node = node_status(server.clone(), NodeRole::Unspecified);
-    let state = state_name(&node);
+/// Appends one line per node, so that a script can count states. Nodes that share a reason are
+/// adjacent, and the reason follows them on an indented line.
+fn append_lock_nodes(text: &mut String, nodes: &[ServerStatusSnapshot]) {
+    let conditions = Vec::from_iter(nodes.iter().map(|node| (&node.address, describe(node))));
 
-    // Most reasons already start with the state, so do not repeat it.
-    match node.detail.as_str() {
-        "" => state.to_owned(),
-        reason if reason.starts_with(state) => reason.to_owned(),
-        reason => format!("{state}: {reason}"),
+    for shared in shared_reasons::group(conditions.clone()) {
+        let reason = shared.reason.split_once(": ").filter(|_| shared.positions.len() > 1);
+        for (address, condition) in shared.positions.iter().map(|node| &conditions[*node]) {
+            let shown = match condition.split_once(": ") {
+                Some((state, _)) if reason.is_some() => state,
+                _ => condition,
+            };
+            text.push_str(&format!("node {address}: {shown}\n"));
+        }
+
+        if let Some((_, reason)) = reason {
+            text.push_str(&format!("  these {} nodes: {reason}\n", shared.positions.len()));
+        }
     }
+}
+
+fn describe(server: &ServerStatusSnapshot) -> String {
+    condition(&node_status(server.clone(), NodeRole::Unspecified))
 }

@@ -9,6 +9,8 @@
 
 pub mod clock;
 pub mod owner;
+#[doc(hidden)]
+pub mod shared_reasons;
 pub mod text;
 pub mod tls_error;
 mod token;

@@ -18,7 +18,7 @@ use super::correction::Correction;
 use super::inspection::{INSPECT_TIMEOUT, ObservedServerState, inspect_server};
 use super::membership::StoredMembership;
 use super::topology::{self, InspectedNode};
-use super::{STARTING_OVER, foreign_keys, maintenance, services};
+use super::{STARTING_OVER, foreign_keys, maintenance, services, verdict};
 use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::{Config, ProxyConfig};
 
@@ -60,6 +60,8 @@ impl ServerDetails {
 /// The result of the preflight checks on one node group.
 #[derive(Default)]
 pub(super) struct GroupReport {
+    /// The line that states whether the group can grant locks.
+    pub verdict: String,
     /// The lock nodes in configuration order, followed by the counter server.
     pub servers: Vec<ServerProbe>,
     pub findings: Vec<PreflightFinding>,
@@ -108,6 +110,7 @@ impl GroupReport {
         stored.adapt_findings(&mut report.findings, &report.servers);
         report.check_lock_nodes(config, &observed, members, details);
         report.check_tls(config);
+        report.check_counter(members);
         report.correction = report.find_correction(&observed, members, details);
         report.findings.extend(maintenance::empty_prefix_finding(config, members));
 
@@ -123,6 +126,7 @@ impl GroupReport {
         }
 
         report.check_bootstrap(config, &stored);
+        report.verdict = verdict::describe(&report.servers, &report.findings, members);
         Ok(report)
     }
 
@@ -220,6 +224,22 @@ impl GroupReport {
         }
     }
 
+    /// Adds a finding if running proxies use another counter server than the configured one.
+    fn check_counter(&mut self, members: &MembershipView) {
+        let Some(counter) = self.servers.iter().find(|probe| !probe.votes) else { return };
+        let Ok(server) = &counter.server else { return };
+
+        if let Some(value) = members.counter_conflict(&counter.address, &server.run_id) {
+            self.findings.push(PreflightFinding {
+                name: "counter-in-use",
+                severity: FindingSeverity::Warning,
+                node: counter.address.clone(),
+                value,
+                advice: "Until then, this proxy issues no fencing tokens".to_owned(),
+            });
+        }
+    }
+
     fn find_correction(
         &self,
         observed: &[Option<&ObservedServerState>],
@@ -250,7 +270,7 @@ impl GroupReport {
         let Some(settings) = members.stored_settings() else { return };
 
         let nodes = settings.nodes.join(",");
-        let max_ttl = humantime::format_duration(settings.max_ttl);
+        let max_ttl = redlock_types::text::format_duration(settings.max_ttl);
         self.add_note(
             config,
             &format!("node list in effect: {nodes}; max_ttl in effect: {max_ttl}"),

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::FutureExt;
+use redlock_types::text::format_duration;
 use redlockd_cluster::node::connect::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::wire::identity::ConnectedServer;
@@ -119,7 +120,7 @@ async fn within_timeout<T, E: Into<OpenError>>(
 ) -> Result<T, OpenError> {
     match timeout(limit, check).await {
         Ok(outcome) => outcome.map_err(Into::into),
-        Err(_) => Err(OpenError::other(format!("no response within {} s", limit.as_secs()))),
+        Err(_) => Err(OpenError::other(format!("no response within {}", format_duration(limit)))),
     }
 }
 

@@ -19,6 +19,10 @@ use crate::config::settings::{CLUSTER_ID, ON_DATA_LOSS};
 /// The time at which the replies are evaluated. The wait for unreachable nodes is over by then.
 const NOW: Duration = Duration::from_secs(60);
 
+/// The problem of servers that are one cluster under other names.
+const OTHER_NAMES: &str =
+    "the nodes were set up under other addresses or names than this proxy has";
+
 /// The membership of one group, according to the inspected servers.
 pub(super) struct StoredMembership {
     pub view: MembershipView,
@@ -112,6 +116,7 @@ impl StoredMembership {
 
     fn adapt_foreign(&self, finding: &mut PreflightFinding, is_wrong_server: bool) {
         if let Some(advice) = &self.names_advice {
+            OTHER_NAMES.clone_into(&mut finding.value);
             finding.advice.clone_from(advice);
             return;
         }
@@ -167,7 +172,10 @@ fn names_advice(names: &[Arc<str>], group: &str) -> String {
     } else {
         format!("{setting} of the group {group}")
     };
-    format!("If these are the cluster's own servers at other addresses, and not copies, {remedy}")
+    format!(
+        "If they are the cluster's own servers, {remedy}. If they are copies, run `redlockd \
+         reassign --new-cluster --config FILE`"
+    )
 }
 
 fn marker(

@@ -5,11 +5,11 @@
 //!
 //! A *finding* is one problem that the checks report.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use redlockd_cli::output;
 use redlockd_cluster::tls::TlsError;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::membership::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
@@ -26,10 +26,11 @@ mod membership;
 mod printing;
 mod services;
 mod topology;
+mod verdict;
 
 use correction::{CorrectedConfig, Correction};
 use group::{GroupReport, ServerDetails};
-use printing::ReportPrinter;
+use printing::{ReportPrinter, finding_lines};
 
 /// The number of corrections that one URL can need: its scheme, its slots and the policy.
 const MAX_CORRECTIONS: usize = 3;
@@ -45,6 +46,8 @@ pub(super) const STARTING_OVER: &str =
 /// The result of the preflight checks on all configured servers.
 #[derive(Debug)]
 pub struct Report {
+    /// For each node group, the line that states whether it can grant locks.
+    verdicts: Vec<String>,
     servers: Vec<ServerProbe>,
     groups: Vec<GroupAvailability>,
     /// Whether every node group can still grant locks without the servers that failed the checks.
@@ -88,6 +91,7 @@ impl Report {
     /// Runs the checks like [`Self::of`], with the values of the typed settings.
     pub(super) async fn inspect(config: &ProxyConfig) -> Result<Self, TlsError> {
         let mut all = Self {
+            verdicts: Vec::new(),
             servers: Vec::new(),
             groups: Vec::new(),
             has_spare_servers: true,
@@ -103,8 +107,12 @@ impl Report {
         };
 
         for group in config.each_group() {
-            let group = GroupReport::inspect(&group, &mut all.details).await?;
-            all.add_group(group);
+            let mut report = GroupReport::inspect(&group, &mut all.details).await?;
+            if !config.groups.is_empty() {
+                let name = if group.group.is_empty() { DEFAULT_GROUP } else { &group.group };
+                report.verdict = format!("group {name}: {}", report.verdict);
+            }
+            all.add_group(report);
         }
 
         // Also detect a server that is listed in more than one group.
@@ -112,6 +120,10 @@ impl Report {
         duplicates
             .retain(|finding| finding.name == "same-server" && !all.findings.contains(finding));
         all.findings.extend(duplicates);
+
+        if all.findings.iter().any(|finding| prevents_start(finding, config)) {
+            all.verdicts = vec![verdict::NO_START.to_owned()];
+        }
         Ok(all)
     }
 
@@ -183,6 +195,7 @@ impl Report {
             has_voter: reachable.any(|server| server.marker == MembershipStatus::Member),
         });
 
+        self.verdicts.push(group.verdict);
         self.servers.extend(group.servers);
         self.stored.extend(group.notes);
         self.single_node_notes.extend(group.single_node_note);
@@ -204,6 +217,7 @@ impl Report {
     /// Prints the report to stdout. `Err` describes the write failure.
     pub fn print(&self, format: Format) -> Result<output::WriteOutcome, String> {
         let printer = ReportPrinter {
+            verdicts: &self.verdicts,
             servers: &self.servers,
             details: &self.details,
             notes: &self.stored,
@@ -221,7 +235,7 @@ impl Report {
 
 /// Runs the preflight checks and fails if a problem would make locks unsafe.
 ///
-/// Problems listed in `allow_unsafe` are tolerated. Every problem is logged as a warning.
+/// Problems listed in `allow_unsafe` are tolerated. Tolerated problems are logged as warnings.
 pub async fn must_be_safe(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     must_be_safe_to_serve(&ProxyConfig::with_defaults(config.clone())).await
 }
@@ -230,7 +244,10 @@ pub async fn must_be_safe(config: &Config) -> Result<(), Box<dyn std::error::Err
 pub(super) async fn must_be_safe_to_serve(
     config: &ProxyConfig,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let report = Report::inspect(config).await?;
+    let mut report = Report::inspect(config).await?;
+    // A proxy logs this conflict itself if it lasts. It is normal while the counter server moves.
+    report.findings.retain(|finding| finding.name != "counter-in-use");
+
     if report.bootstraps_used_group {
         tracing::warn!(
             "nodes.bootstrap = now is ignored, because the cluster is not new. Remove it: if every \
@@ -240,9 +257,8 @@ pub(super) async fn must_be_safe_to_serve(
     Ok(refuse_unsafe(config, &report.findings, report.has_spare_servers)?)
 }
 
-/// Runs the checks, and returns the findings about unsafe settings and refused commands. A finding
-/// that several servers share is returned once.
-pub(super) async fn obstacles(config: &ProxyConfig) -> Vec<PreflightFinding> {
+/// Runs the checks, and describes the findings about unsafe settings and refused commands.
+pub(super) async fn obstacles(config: &ProxyConfig) -> Vec<String> {
     let Ok(Report { servers, mut findings, .. }) = Report::inspect(config).await else {
         return Vec::new();
     };
@@ -251,10 +267,7 @@ pub(super) async fn obstacles(config: &ProxyConfig) -> Vec<PreflightFinding> {
     let refusals = Vec::from_iter(reachable.flat_map(|server| &server.refused));
     findings
         .retain(|finding| prevents_start(finding, config) || refusals.contains(&&finding.value));
-
-    let mut seen = HashSet::new();
-    findings.retain(|finding| seen.insert(finding.value.clone()));
-    findings
+    finding_lines(&findings)
 }
 
 /// The result of the checks before a bootstrap.
@@ -285,12 +298,10 @@ pub(super) async fn must_be_safe_to_bootstrap(
         return Err(finding.to_string().into());
     }
 
-    for finding in &findings {
+    notes.extend(finding_lines(findings.iter().filter(|finding| {
         let is_unreachable = groups.iter().any(|group| group.unreachable.contains(&finding.node));
-        if is_unreachable || BOOTSTRAP_OBSTACLES.contains(&finding.name) {
-            notes.push(finding.to_string());
-        }
-    }
+        is_unreachable || BOOTSTRAP_OBSTACLES.contains(&finding.name)
+    })));
 
     if has_stopped_group {
         notes.push(
@@ -302,8 +313,7 @@ pub(super) async fn must_be_safe_to_bootstrap(
     Ok(BootstrapReport { notes, groups })
 }
 
-/// Logs the problems that the preflight checks found, and fails if any is unsafe and not listed in
-/// `allow_unsafe`.
+/// Fails with the findings that are unsafe and not listed in `allow_unsafe`, and logs the others.
 ///
 /// The error suggests `--allow-unsafe` only if that flag would let the proxy grant locks.
 fn refuse_unsafe(
@@ -311,12 +321,10 @@ fn refuse_unsafe(
     findings: &[PreflightFinding],
     has_spare_servers: bool,
 ) -> Result<(), String> {
-    let mut refused = Vec::new();
-    for finding in findings {
-        tracing::warn!("{finding}");
-        if prevents_start(finding, config) {
-            refused.push(finding.to_string());
-        }
+    let (refused, tolerated): (Vec<_>, Vec<_>) =
+        findings.iter().partition(|finding| prevents_start(finding, config));
+    for line in finding_lines(tolerated) {
+        tracing::warn!("{line}");
     }
     if refused.is_empty() {
         return Ok(());
@@ -325,7 +333,7 @@ fn refuse_unsafe(
     let alternative = override_advice(findings, has_spare_servers).unwrap_or_default();
     Err(format!(
         "{}\nrefusing this configuration because locks would not be safe; fix these findings{alternative}",
-        refused.join("\n")
+        finding_lines(refused).join("\n")
     ))
 }
 

@@ -1,5 +1,6 @@
 //! Formats a preflight report as text or as JSON.
 
+use redlock_types::shared_reasons;
 use redlockd_cli::text_width::pad;
 use redlockd_engine::membership::preflight::{
     self, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties,
@@ -10,6 +11,8 @@ use super::group::ServerDetails;
 
 /// The parts of a report that `redlockd check` prints.
 pub(super) struct ReportPrinter<'a> {
+    /// The first lines, which state whether locks can be granted. JSON omits them.
+    pub verdicts: &'a [String],
     pub servers: &'a [ServerProbe],
     pub details: &'a ServerDetails,
     /// The lines between the servers and the findings. JSON omits them.
@@ -75,9 +78,10 @@ impl ReportPrinter<'_> {
         }
     }
 
-    /// Returns the table of servers, followed by the notes, the findings and a summary.
+    /// Returns the verdicts, the table of servers, the notes, the findings and a summary.
     pub(super) fn text(&self) -> String {
-        let mut lines = self.table();
+        let mut lines = self.verdicts.to_vec();
+        lines.extend(self.table());
         for ServerProbe { address, .. } in self.servers {
             if let Some(placement) = self.details.placements.get(address) {
                 lines.push(format!("{address} is on the primary {}", placement.primary));
@@ -85,8 +89,10 @@ impl ReportPrinter<'_> {
         }
 
         lines.extend_from_slice(self.notes);
-        lines.extend(self.findings.iter().map(ToString::to_string));
-        lines.push(self.summary());
+        let findings = finding_lines(self.findings);
+        let summary = self.summary(findings.len());
+        lines.extend(findings);
+        lines.push(summary);
         lines.join("\n")
     }
 
@@ -110,10 +116,10 @@ impl ReportPrinter<'_> {
     fn status_columns(&self, probe: &ServerProbe) -> String {
         let server = match &probe.server {
             Ok(server) => server,
-            Err(why) if self.details.placements.contains_key(&probe.address) => {
-                return format!("cannot vote: {why}");
+            Err(_) if self.details.placements.contains_key(&probe.address) => {
+                return "cannot vote: see below".to_owned();
             }
-            Err(why) => return format!("unreachable: {why}"),
+            Err(_) => return "unreachable: see below".to_owned(),
         };
 
         let marker = match server.marker {
@@ -131,8 +137,8 @@ impl ReportPrinter<'_> {
         )
     }
 
-    fn summary(&self) -> String {
-        let mut text = match self.findings.len() {
+    fn summary(&self, findings: usize) -> String {
+        let mut text = match findings {
             0 => "no findings".to_owned(),
             1 => "1 finding".to_owned(),
             count => format!("{count} findings"),
@@ -149,6 +155,28 @@ impl ReportPrinter<'_> {
         }
         text
     }
+}
+
+/// Returns one line for each distinct finding, which lists all servers that have it.
+pub(super) fn finding_lines<'a>(
+    findings: impl IntoIterator<Item = &'a PreflightFinding>,
+) -> Vec<String> {
+    let findings = Vec::from_iter(findings);
+    let texts = findings.iter().map(|finding| {
+        let without_node = PreflightFinding { node: "".into(), ..(*finding).clone() };
+        (&finding.node, without_node.to_string())
+    });
+
+    let lines = shared_reasons::group(texts).into_iter().map(|shared| {
+        // A finding's text starts with its severity and name, which contain no colon.
+        match shared.reason.split_once(':') {
+            Some((name, rest)) if !shared.nodes.is_empty() => {
+                format!("{name} {}:{rest}", shared.nodes)
+            }
+            _ => shared.reason,
+        }
+    });
+    lines.collect()
 }
 
 fn role(probe: &ServerProbe) -> &'static str {

@@ -7,6 +7,7 @@ mod client;
 mod config;
 mod descendants;
 mod dev;
+mod diagnoses;
 mod drop_in_locks;
 mod environment;
 mod failures;

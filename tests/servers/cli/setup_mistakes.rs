@@ -137,9 +137,10 @@ impl Setup {
         let args = ["run", "early", "--server", &proxy.url(), "--", "true"];
         let _run = Process::spawn(redlockd().args(args).stderr(writer));
 
-        // The notice has a summary, and a line for each node.
-        let lines = BufReader::new(reader).lines();
-        let read = tokio::task::spawn_blocking(|| lines.take(4).map(Result::unwrap).collect());
+        let mut lines = BufReader::new(reader).lines().map(Result::unwrap);
+        let read = tokio::task::spawn_blocking(move || {
+            lines.find(|line| line.contains("bootstrap")).unwrap_or_default()
+        });
         tokio::time::timeout(TEST_TIMEOUT, read).await.unwrap().unwrap()
     }
 

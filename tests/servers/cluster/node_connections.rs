@@ -140,7 +140,8 @@ async fn a_missing_permission_returns_unavailable_and_names_the_node() {
 
     let status = until("both nodes to refuse the command", || async {
         let status = proxy.client().await.acquire(request_for("a")).await.unwrap_err();
-        (status.message().matches("error from the server").count() == 2).then_some(status)
+        let replies = status.get_details_error_info()?.metadata.into_values();
+        (replies.filter(|it| it.contains("error from the server")).count() == 2).then_some(status)
     })
     .await;
 

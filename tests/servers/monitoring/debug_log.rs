@@ -31,8 +31,10 @@ fn assert_quorum_voted(line: &str, cluster: &Cluster, vote: &str) {
     let mut votes = 0;
     for node in &cluster.nodes {
         let address = node.address();
-        assert!(line.contains(&format!("{address}: ")), "expected {address} in: {line}");
-        votes += usize::from(line.contains(&format!("{address}: {vote}")));
+        // Other nodes with the same vote can follow the address.
+        let reply = line.rsplit_once(&address).and_then(|(_, rest)| rest.split_once(": "));
+        let (_, reply) = reply.unwrap_or_else(|| panic!("expected {address} in: {line}"));
+        votes += usize::from(reply.starts_with(vote));
     }
     assert!(votes >= 2, "expected a quorum of {vote:?} in: {line}");
 }

@@ -195,7 +195,7 @@ async fn page_explains_an_outage_and_suggests_a_next_step() {
     let page = wait_for_page(&proxy, "/", "No locks are granted").await;
     assert_contains(
         &page.body,
-        &["1 node can vote, 2 are needed", "is down", "Next step: ", "Start "],
+        &["1 node can vote, 2 are needed", " down: ", "Next step: ", "Start "],
     );
     assert_eq!(get_page(&proxy, "/lock?name=a").await.status, 503);
 }

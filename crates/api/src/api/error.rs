@@ -195,7 +195,7 @@ impl ApiError {
         )
     }
 
-    /// Returns the message, followed by one line per node diagnostic.
+    /// Returns the message, followed by the nodes' diagnostics.
     pub fn text(&self) -> String {
         self.text_within(usize::MAX)
     }
@@ -359,7 +359,7 @@ impl From<AcquireError> for ApiError {
             AcquireError::NoQuorum(no_quorum) => no_quorum.into(),
             AcquireError::NoToken(diagnostic) => Self::unavailable(
                 UnavailableCause::NoFencingToken,
-                "no fencing token: the fencing counter did not respond, so the lock is being \
+                "no fencing token: the fencing counter has failed, so the lock is being \
                  released. Use TOKEN_REQUIREMENT_BEST_EFFORT if a lock without a token is \
                  acceptable",
                 vec![diagnostic],

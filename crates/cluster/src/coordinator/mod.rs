@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
+use redlock_types::text::format_duration;
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixPlacement};
 use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::lease::{LockName, Ttl};
@@ -469,7 +470,7 @@ impl Coordinator {
         }
 
         let waits = match self.votes_again_in() {
-            Some(left) => format!("; a quorum can vote again in {:.1} s", left.as_secs_f64()),
+            Some(left) => format!("; a quorum can vote again in {}", format_duration(left)),
             None => String::new(),
         };
         let nodes = if voting == 1 { "node" } else { "nodes" };

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use redlock_types::shared_reasons;
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::quorum::Quorum;
@@ -34,13 +35,13 @@ impl Votes<'_> {
     fn describe(&self) -> String {
         let mut votes = Vec::new();
         for (node, (link, reply)) in self.links.iter().zip(&self.replies).enumerate() {
-            let mut vote = format!("{}: {reply}", link.address());
+            let mut vote = reply.clone();
             if !self.quorum.includes(node) {
                 vote.push_str(" (not counted: the node is not in the node list in effect)");
             }
-            votes.push(vote);
+            votes.push((link.address(), vote));
         }
-        votes.join(" | ")
+        shared_reasons::lines(votes).join(" | ")
     }
 }
 
@@ -70,9 +71,7 @@ pub(super) fn log_request(operation: &'static str, name: &str, owner: Option<&st
     debug!(name, owner, outcome, "{operation}");
 }
 
-/// Lists each node of a quorum error with its reply.
+/// Lists the nodes of a quorum error with their replies.
 pub(super) fn describe_nodes(error: &NoQuorum) -> String {
-    let nodes: Vec<String> =
-        error.nodes.iter().map(|node| format!("{}: {}", node.node, node.message())).collect();
-    nodes.join(" | ")
+    shared_reasons::lines(error.nodes.iter().map(|node| (&node.node, node.message()))).join(" | ")
 }

@@ -151,7 +151,7 @@ fn log_changes(before: &StoredSettings, now: &StoredSettings) {
             warn!(
                 stored,
                 configured,
-                "the node list in effect has changed, and differs from this proxy's file"
+                "the node list in effect has changed, and differs from this proxy's configuration"
             );
         } else {
             info!(stored, "the node list in effect has changed");
@@ -163,7 +163,7 @@ fn log_changes(before: &StoredSettings, now: &StoredSettings) {
             warn!(
                 stored = ?now.max_ttl,
                 configured = ?now.configured_max_ttl,
-                "the max_ttl in effect differs from this proxy's file"
+                "the max_ttl in effect differs from this proxy's configuration"
             );
         } else {
             info!(stored = ?now.max_ttl, "the max_ttl in effect has changed");

@@ -7,6 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::text::format_duration;
+
 use super::ReplicationInfo;
 use crate::nodes::membership_record::ANONYMOUS;
 use crate::quorum::Quorum;
@@ -369,8 +371,8 @@ pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<Prefl
         severity: FindingSeverity::Warning,
         node: node.clone(),
         value: format!(
-            "repl-backlog-ttl is {} s; a failover that no proxy detects within that time is mistaken for a restart",
-            backlog_ttl.as_secs()
+            "repl-backlog-ttl is {}; a failover that no proxy detects within that time is mistaken for a restart",
+            format_duration(backlog_ttl)
         ),
         advice: "Set repl-backlog-ttl to 3600 (the default). A proxy that misses a failover lets \
              the new primary vote while the old one may still grant locks"

@@ -4,10 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::text::format_duration;
+
 use self::VoteStatus::OutNamed as Superseded;
 use super::phase::{Phase, UnfitReason};
 use super::{MembershipView, Recovering};
-use crate::nodes::membership_record::{RecoveryReason, STANDBY};
+use crate::nodes::membership_record::{FencingCounterKind, RecoveryReason, STANDBY};
 use crate::nodes::reconfiguration;
 use crate::quorum::NodeIndex;
 
@@ -129,7 +131,7 @@ impl fmt::Display for VoteStatus {
             Self::New { left } => {
                 f.write_str("quarantined")?;
                 if let Some(left) = left {
-                    write!(f, " for another {:.1} s", left.as_secs_f64())?;
+                    write!(f, " for another {}", format_duration(*left))?;
                 }
                 f.write_str(
                     ": the node had no membership record, and the on_data_loss in effect is \
@@ -146,7 +148,7 @@ impl fmt::Display for VoteStatus {
             }
             Self::Quarantined { left: Some(INDEFINITE), .. } => f.write_str(&self.describe("NODE")),
             Self::Quarantined { because, left: Some(left) } => {
-                write!(f, "quarantined for another {:.1} s: {because}", left.as_secs_f64())?;
+                write!(f, "quarantined for another {}: {because}", format_duration(*left))?;
                 match because {
                     RecoveryReason::Clock => Ok(()),
                     _ => f.write_str("; the on_data_loss in effect is `wait`"),
@@ -156,7 +158,7 @@ impl fmt::Display for VoteStatus {
             Superseded => f.write_str(
                 "superseded: the other nodes have recorded a newer server for this node. If this \
                  persists, the proxies reach different servers: compare nodes.urls and nodes.names \
-                 in their files, and the addresses to which the hostname resolves",
+                 in their configurations, and the addresses to which the hostname resolves",
             ),
             Self::Suspect => f.write_str(
                 "the node's clock appears to have stepped forward; the proxy is reading the other \
@@ -298,14 +300,7 @@ impl MembershipView {
                  delete the key so that the node rejoins",
             ),
             UnfitReason::OtherGroup(group) => self.wrong_group_message(&group).into(),
-            UnfitReason::OtherCounter(counter) => Arc::from(format!(
-                "unfit: the node is set up for the `{}` kind of fencing token counter, but \
-                 this proxy is configured for the `{}` kind. To switch, stop every proxy, \
-                 delete the key redlockd:member on every node and redlockd:fence:counter on \
-                 the designated server, and start the proxies with the new counter",
-                counter.as_str(),
-                self.cluster.counter.as_str()
-            )),
+            UnfitReason::OtherCounter(stored) => other_counter_message(stored).into(),
             UnfitReason::OtherNodeList(why) => why,
         }
     }
@@ -313,11 +308,29 @@ impl MembershipView {
     fn missing_addresses_message(&self) -> String {
         let stored = self.lists.names();
         format!(
-            "unfit: the node list in effect is {}, and the list in this proxy's file differs \
+            "unfit: the node list in effect is {}, and this proxy's configuration differs \
              in {}. The proxy needs the addresses of a majority of the list in effect; correct \
              nodes.urls or nodes.names",
             stored.join(", "),
             reconfiguration::difference(&self.cluster.nodes, stored).join(", "),
         )
     }
+}
+
+/// Explains why a node that stores the counter type `stored` is unfit for a proxy of the other type.
+fn other_counter_message(stored: FencingCounterKind) -> String {
+    let problem = match stored {
+        FencingCounterKind::Designated => {
+            "the node is set up for a counter server, but this proxy has none; add the \
+             --fencing-url (fencing.url) that the cluster was set up with"
+        }
+        FencingCounterKind::Quorum => {
+            "the node is set up without a counter server, but this proxy has one; remove \
+             --fencing-url (fencing.url)"
+        }
+    };
+    format!(
+        "unfit: {problem}. To change the cluster instead, see \
+         docs/upgrading.md#changing-the-fencing-counter-type"
+    )
 }

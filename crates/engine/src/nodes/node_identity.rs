@@ -397,15 +397,16 @@ describe_cluster(*own)
             Self::OtherNode { node, stored } => write!(
                 f,
                 "the server is the node {}, but this proxy gives it another name, {node}; correct \
-                 nodes.urls, or list nodes.names in its order. To reuse a server that was \
-                 replaced, run `redlockd reassign {node} --config FILE`. For a copy of a whole \
-                 cluster, run `redlockd reassign --new-cluster --config FILE`",
+                 nodes.urls, or list the stored names in nodes.names (--nodes-names), in the \
+                 order of the URLs. To reuse a server that was replaced, run `redlockd reassign \
+                 {node} --config FILE`. For a copy of a whole cluster, run `redlockd reassign \
+                 --new-cluster --config FILE`",
                 redlock_types::text::visible(stored)
             ),
             Self::Misnamed { node, stored } => write!(
                 f,
                 "the server is the node {stored}, but the hostname of {node} now leads to it; the \
-                 proxy renames it once no proxy has used it for 10 s. If that does not happen, \
+                 proxy renames it once no proxy has used it for 10s. If that does not happen, \
                  correct this proxy's DNS answers"
             ),
             Self::NewAddress { stored } => write!(
@@ -424,7 +425,7 @@ describe_cluster(*own)
             ),
             Self::Vacated => f.write_str(
                 "the server was another cluster's or node's until it lost its data; the proxy \
-                 uses it if no other proxy claims it within 10 s",
+                 uses it if no other proxy claims it within 10s",
             ),
         }
     }

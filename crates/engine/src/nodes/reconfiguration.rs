@@ -7,6 +7,9 @@
 //! lists under which leases might still be valid.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use redlock_types::text::format_duration;
 
 use super::membership_record::MembershipRecord;
 use crate::quorum::{MAX_NODES, Quorum};
@@ -65,13 +68,13 @@ pub fn match_node_list(
     // Quorums must overlap for any two lists under which leases might still be valid.
     let differ = difference(ours, &record.nodes);
     let min_interval_ms = longest_ms.saturating_mul(2);
-    let seconds = min_interval_ms.div_ceil(1_000);
     match differ[..] {
         [_] if !was_ours && age_ms >= min_interval_ms => NodeListMatch::Follows,
         [one] => NodeListMatch::Not(format!(
-            "unfit: the node's stored node list changed {} s ago and differs in {one} from the \
-             list that this proxy uses; node list changes must be at least {seconds} s apart",
-            age_ms / 1_000
+            "unfit: the node's stored node list changed {} ago and differs in {one} from the \
+             list that this proxy uses; node list changes must be at least {} apart",
+            format_duration(Duration::from_millis(age_ms)),
+            format_duration(Duration::from_millis(min_interval_ms))
         )),
         _ => NodeListMatch::Not(format!(
             "unfit: the node's stored node list is {}, which differs in {} from the list that this \

@@ -4,6 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::text::format_duration;
+
 use crate::lease::resync_guard::is_guard;
 use crate::lease::{LockValue, OwnerLabel};
 use crate::membership::{ReplicationInfo, VoteStatus};
@@ -213,7 +215,11 @@ impl fmt::Display for NodeErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Timeout(after) => {
-                write!(f, "timeout: no answer within {} ms ({TIMEOUT_SETTING})", after.as_millis())
+                write!(
+                    f,
+                    "timeout: no answer within {} ({TIMEOUT_SETTING})",
+                    format_duration(*after)
+                )
             }
             Self::Silent => {
                 write!(f, "timeout: an earlier request is still unanswered ({TIMEOUT_SETTING})")

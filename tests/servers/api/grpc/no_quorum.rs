@@ -39,22 +39,24 @@ fn quarantines_that_end_at_different_times_share_their_reason() {
 
     for (nodes, domain) in [(5, "example"), (5, LONG_DOMAIN), (7, KUBERNETES), (9, "example")] {
         let status = status_of(nodes, domain, quarantine);
-        assert_contains(status.message(), &[&quarantine(0), "another 102.0 s: same reason"]);
-        assert_eq!(status.message().matches("same reason").count(), nodes - 1);
+        assert_contains(status.message(), &["for another 1m38s to 1m4", "redlockd bootstrap"]);
+        assert_eq!(status.message().lines().count(), 2, "{status:?}");
         assert_eq!(status.get_details_error_info().unwrap().metadata.len(), nodes);
         assert_fits(status, NGINX_LIMIT);
     }
 }
 
 #[test]
-fn a_node_follows_the_line_that_states_its_reason() {
-    let reasons = ["a".repeat(101), "b".repeat(101)];
-    let status = status_of(3, "example", |n| format!("down: {}", reasons[n % 2]));
+fn nodes_with_the_same_reason_share_a_line() {
+    let status = status_of(3, "example", |n| ["down: refused", "timeout"][n % 2].to_owned());
 
-    let lines: Vec<&str> = status.message().lines().collect();
-    assert_contains(lines[1], &["redis-0", &reasons[0]]);
-    assert_eq!(lines[2], "  redis-2.example:6379: down: same reason");
-    assert_contains(lines[3], &["redis-1", &reasons[1]]);
+    assert_eq!(
+        Vec::from_iter(status.message().lines().skip(1)),
+        [
+            "  redis-0.example:6379, redis-2.example:6379: down: refused",
+            "  redis-1.example:6379: timeout"
+        ]
+    );
 }
 
 #[test]

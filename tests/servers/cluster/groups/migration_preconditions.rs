@@ -101,7 +101,7 @@ async fn only_a_move_from_a_lost_group_suggests_force() {
     })
     .await;
     assert_contains(&refusal, &["--force", "running leases"]);
-    let node_label = format!("{}: ", groups.eu.nodes[0].address());
+    let node_label = format!("{}: ", groups.eu.nodes[2].address());
     assert_eq!(refusal.matches(&node_label).count(), 1, "{refusal}");
 
     let refusal = run(&proxy, &["groups", "move", "us/", "eu"]).stderr;

@@ -165,7 +165,7 @@ async fn quorum_loss_in_one_group_does_not_affect_others() {
     assert_contains(&text, &["group eu: not ready", "group default: ready"]);
     assert_contains(
         &run(&proxy, &["nodes"]).stdout,
-        &["GROUP default", "3 of 3 nodes can vote", "GROUP eu", "1 of 3 nodes can vote"],
+        &["GROUP default grants locks: 3 of 3 nodes", "GROUP eu grants no locks: 1 of 3 nodes"],
     );
     assert_eq!(proxy.metric("redlock_quorum_margin").await, -1.0);
     assert_eq!(proxy.metric("redlock_group_quorum_margin{group=\"default\"}").await, 1.0);

@@ -86,7 +86,7 @@ async fn replace_a_dead_node(nodes: usize) {
     proxies[0].wait_for_log(&format!("set `names = {names:?}`")).await;
     until("the status page to start with that advice", || async {
         let page = proxies[0].http_get("/").await.1;
-        page.split("Next step").next().unwrap().contains("replaces the missing one").then_some(())
+        page.split("</section>").next().unwrap().contains("replaces the missing one").then_some(())
     })
     .await;
     assert_eq!(proxies[0].metric_sum("redlock_node_standby", "").await, 0.0);

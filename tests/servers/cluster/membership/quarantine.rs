@@ -115,9 +115,9 @@ async fn cluster_that_lost_all_data_reports_the_remaining_quarantine() {
 
     let status = acquire_error(&mut proxy.client().await, request_for("a")).await;
     assert_unavailable(&status, &["no quorum"]);
-    let lines: Vec<&str> =
-        status.message().lines().filter(|line| line.contains("quarantined for another")).collect();
-    assert!(lines.len() >= 2, "a majority must be listed: {}", status.message());
+    let line = status.message().lines().find(|line| line.contains("quarantined for another"));
+    let listed = cluster.nodes.iter().filter(|node| line.unwrap().contains(&node.address()));
+    assert!(listed.count() >= 2, "a majority must be listed: {}", status.message());
 
     let (code, text) = proxy.http_get("/readyz?verbose").await;
     assert_eq!(code, 503);
@@ -130,5 +130,12 @@ async fn cluster_that_lost_all_data_reports_the_remaining_quarantine() {
     let args = ["check", "--nodes-urls", &urls, "--fencing-url", &cluster.counter().url()];
     let checked = CommandOutput::from(redlockd().args(args).output().unwrap());
     assert_eq!(checked.code, 1);
-    assert_contains(&checked.stdout, &["quarantined for another"]);
+    assert_contains(&checked.stdout, &["No locks can be granted", "quarantined for another"]);
+
+    let (page, nodes) = (proxy.http_get("/").await.1, run(&proxy, &["nodes"]).stdout);
+    for output in [status.message(), &text, &checked.stdout, &page, &nodes] {
+        let words = Vec::from_iter(output.split_whitespace()).join(" ");
+        assert_eq!(words.matches("had no membership record").count(), 1, "{output}");
+        assert!(!words.contains(" s:") && !words.contains(" s "), "{output}");
+    }
 }

@@ -329,6 +329,6 @@ async fn lowering_max_ttl_shortens_renewals_and_then_the_stored_value() {
     .await;
     assert_contains(
         &check_output(&cluster),
-        &["the max_ttl in effect is 4s, but this proxy's file has 5m. Update"],
+        &["the max_ttl in effect is 4s, but this proxy is configured with 5m. Update"],
     );
 }

@@ -339,7 +339,9 @@ async fn nodes_that_deny_scripts_cannot_vote() {
         let status =
             client.acquire(long_lease_request(&format!("orders/{number}"))).await.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
-        assert_eq!(status.message().matches("NOPERM").count(), 3, "{}", status.message());
+        let details = tonic_types::StatusExt::get_details_error_info(&status).unwrap();
+        let refusals = details.metadata.values().filter(|reply| reply.contains("NOPERM"));
+        assert_eq!(refusals.count(), 3, "{}", status.message());
     }
 
     allow_scripts(true);

@@ -235,12 +235,7 @@ impl CounterServerClient {
     pub(crate) fn conflict(&self) -> Option<String> {
         let address = self.link.address();
         let run_id = self.link.status().probe?.run_id;
-        let other = self.membership.update(|view| view.other_counter_in_use(address, &run_id))?;
-        Some(format!(
-            "other proxies use the counter server at {}, not {address}; give every proxy the same \
-             fencing.url, or stop the old counter server",
-            redlock_types::text::visible(&other)
-        ))
+        self.membership.update(|view| view.counter_conflict(address, &run_id))
     }
 
     /// Returns whether the counter has never been used. Retries until the server replies.
@@ -388,10 +383,10 @@ impl CounterServerClient {
         NodeErrorKind::ServerError(
             format!(
                 "the fencing counter reserved new token ranges too often; the next one is allowed \
-                 in {:.0} s. This proxy uses the Redis server with run_id {ours}, and the latest \
+                 in {}. This proxy uses the Redis server with run_id {ours}, and the latest \
                  range went to run_id {other}. If these differ, the counter's hostname resolves to \
                  two servers",
-                after.as_secs_f64().ceil()
+                redlock_types::text::format_duration(after)
             )
             .into(),
         )

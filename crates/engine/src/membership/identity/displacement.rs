@@ -308,7 +308,7 @@ impl MembershipView {
             Some(rival) => format!(
                 "the server at {} is still in use as node {name}, and too few nodes vote to \
                  replace it by a resync. Correct nodes.urls, replace one node at a time, or stop \
-                 that server and wait 10 s",
+                 that server and wait 10s",
                 redlock_types::text::visible(&rival.endpoint)
             ),
             None => format!(

@@ -95,4 +95,16 @@ impl MembershipView {
         let entry = entries.find(|entry| *entry.instance == *owner && *owner != *run_id)?;
         if *entry.endpoint == *address { None } else { Some(entry.endpoint.clone()) }
     }
+
+    /// Returns the reason why the counter server at `address` must not be used, with the remedy.
+    /// Returns `None` if no [other counter server](Self::other_counter_in_use) is in use.
+    #[doc(hidden)]
+    pub fn counter_conflict(&self, address: &str, run_id: &str) -> Option<String> {
+        let other = self.other_counter_in_use(address, run_id)?;
+        Some(format!(
+            "other proxies use the counter server at {}, not {address}; give every proxy the same \
+             fencing.url (--fencing-url), or stop the old counter server",
+            redlock_types::text::visible(&other)
+        ))
+    }
 }

@@ -1,0 +1,104 @@
+//! Tests that the commands lead with whether locks are granted, and state a shared reason once.
+
+use crate::support::*;
+
+const RENEWED: &str = "Held leases can still be renewed.";
+
+/// Runs a command that connects to the Redis servers itself.
+fn run_on_servers(command: &str, urls: &[String], counter: Option<&Redis>) -> CommandOutput {
+    let mut process = redlockd();
+    process.args([command, "--nodes-urls", &urls.join(",")]).args(PATIENT);
+    if let Some(counter) = counter {
+        process.args(["--fencing-url", &counter.url()]);
+    }
+    if command == "serve" {
+        process.args(["--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"]);
+    }
+    process.output().unwrap().into()
+}
+
+/// Waits until `nodes` and the status page report an outage with `cause` and `leases`.
+async fn wait_for_outage(proxy: &Proxy, cause: &str, leases: &str) {
+    let text = until(cause, || async {
+        let text = Vec::from_iter(run(proxy, &["nodes"]).stdout.split_whitespace()).join(" ");
+        (text.contains(cause) && text.contains(leases)).then_some(text)
+    })
+    .await;
+    assert!(text.starts_with("No locks are granted: "), "{text}");
+    assert!(!text.contains("3 of 3 nodes can vote"), "{text}");
+
+    until("the status page to agree", || async {
+        let page = proxy.http_get("/").await.1;
+        (page.contains(cause) && page.contains(leases)).then_some(())
+    })
+    .await;
+}
+
+fn limit_memory(server: &Redis, bytes: &str) {
+    assert_eq!(server.cli(&["CONFIG", "SET", "maxmemory", bytes]), "OK");
+}
+
+#[tokio::test]
+async fn a_failed_counter_server_leads_every_summary() {
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(3).patient().counter_server().start().await;
+    let urls = cluster.urls();
+    let assert_verdict = |counter: &Redis, verdict: &str| {
+        let report = run_on_servers("check", &urls, Some(counter)).stdout;
+        assert!(report.lines().next().unwrap().contains(verdict), "{report}");
+    };
+    assert_verdict(cluster.counter(), "Locks can be granted.");
+
+    let other_counter = Redis::start(&[]);
+    let misled = Proxy::builder().urls(&urls).patient();
+    let misled = misled.flags(&["--fencing-url", &other_counter.url()]).spawn().await;
+    wait_for_outage(&misled, "--fencing-url", RENEWED).await;
+    assert_verdict(&other_counter, "is not the one that other proxies use");
+    drop(misled);
+
+    limit_memory(cluster.counter(), "1");
+    wait_for_outage(&proxy, "OOM", RENEWED).await;
+    assert_verdict(cluster.counter(), &format!("the counter server rejects writes. {RENEWED}"));
+
+    cluster.counter_mut().kill();
+    wait_for_outage(&proxy, "is unreachable", RENEWED).await;
+    assert_verdict(cluster.counter(), &format!("the counter server is unreachable. {RENEWED}"));
+    assert_eq!(run(&proxy, &["nodes", "--require-quorum"]).code, 0);
+}
+
+#[tokio::test]
+async fn full_nodes_renew_leases_and_stopped_nodes_do_not() {
+    let Deployment { mut cluster, proxy } = Deployment::nodes(3).patient().start().await;
+
+    cluster.nodes.iter().for_each(|node| limit_memory(node, "1"));
+    wait_for_outage(&proxy, "Redis is out of memory", RENEWED).await;
+
+    cluster.nodes[..2].iter_mut().for_each(Redis::kill);
+    wait_for_outage(&proxy, " down: ", "Held leases cannot be renewed").await;
+}
+
+/// Asserts that each command refuses the servers, and states `remedy` once and before any other.
+fn assert_one_remedy(urls: &[String], counter: Option<&Redis>, remedy: &str) {
+    for command in ["serve", "bootstrap", "check"] {
+        let output = run_on_servers(command, urls, counter);
+        let text = output.stdout + &output.stderr;
+        assert_ne!(output.code, 0, "{text}");
+        assert_eq!(text.matches(remedy).count(), 1, "{text}");
+
+        let (before, _) = text.split_once(remedy).unwrap();
+        assert!(!before.contains("reassign") && !text.contains("delete"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_configuration_gets_one_remedy() {
+    let with_counter = Deployment::nodes(3).patient().counter_server().start().await;
+    let (urls, counter) = (with_counter.cluster.urls(), with_counter.cluster.counter());
+    assert_one_remedy(&urls, None, "add the --fencing-url");
+
+    let respelled = Vec::from_iter(urls.iter().map(|url| url.replace("127.0.0.1", "localhost")));
+    assert_one_remedy(&respelled, Some(counter), "--nodes-names");
+
+    let without_counter = Deployment::nodes(3).patient().start().await;
+    assert_one_remedy(&without_counter.cluster.urls(), Some(counter), "remove --fencing-url");
+}
