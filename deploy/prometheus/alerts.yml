@@ -261,7 +261,7 @@ groups:
           summary: Node {{ $labels.node }} may have lost locks
           description: >-
             {{ $labels.node }} restarted, failed over, was emptied or had a clock step in the last
-            10 minutes. Locking continued under the resume policy, so a held lock may have been
+            10 minutes. Locking resumed without a quarantine, so a held lock may have been
             granted again. First step: check whether a job ran twice, and read the proxy's log for
             the cause.
 

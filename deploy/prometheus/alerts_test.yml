@@ -606,7 +606,7 @@ tests:
               summary: Node r1:6379 may have lost locks
               description: >-
                 r1:6379 restarted, failed over, was emptied or had a clock step in the last 10
-                minutes. Locking continued under the resume policy, so a held lock may have been
+                minutes. Locking resumed without a quarantine, so a held lock may have been
                 granted again. First step: check whether a job ran twice, and read the proxy's log
                 for the cause.
       - { eval_time: 16m, alertname: RedlockNodeResumed, exp_alerts: [] }
@@ -630,7 +630,7 @@ tests:
               summary: Node r1:6379 may have lost locks
               description: >-
                 r1:6379 restarted, failed over, was emptied or had a clock step in the last 10
-                minutes. Locking continued under the resume policy, so a held lock may have been
+                minutes. Locking resumed without a quarantine, so a held lock may have been
                 granted again. First step: check whether a job ran twice, and read the proxy's log
                 for the cause.
       - { eval_time: 11m, alertname: RedlockNodeResumed, exp_alerts: [] }

@@ -27,6 +27,7 @@ use crate::config::{Config, FrontEndConfig, OtelSampler, ProxyConfig, Tracing, s
 use crate::proto::hold_service_server::HoldServiceServer;
 use crate::proto::lock_service_server::LockServiceServer;
 use crate::proto::operator_service_server::OperatorServiceServer;
+use crate::proto::quarantine_service_server::QuarantineServiceServer;
 use crate::proto::recovery_service_server::RecoveryServiceServer;
 use crate::proto::settings_service_server::SettingsServiceServer;
 use crate::proxy::threads::ServerThreads;
@@ -226,6 +227,7 @@ fn other_services(
     Ok(Routes::new(OperatorServiceServer::new(service.clone()))
         .add_service(SettingsServiceServer::new(service.clone()))
         .add_service(RecoveryServiceServer::new(service.clone()))
+        .add_service(QuarantineServiceServer::new(service.clone()))
         .add_service(HoldServiceServer::new(service.clone()))
         .add_service(health_service)
         .add_service(reflection().build_v1()?)

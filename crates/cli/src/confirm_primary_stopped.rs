@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::Args;
 use redlock_proto::ConfirmStoppedRequest;
 use redlock_proto::recovery_service_client::RecoveryServiceClient;
-use tonic::{Code, Status};
 
 use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
+use crate::error::explain_unimplemented;
 use crate::json::JsonObject;
 use crate::output;
 use redlockd_format::duration::{format_duration, from_proto};
@@ -63,13 +63,4 @@ pub(crate) async fn run(
     };
     written.map_err(CliError::output)?;
     Ok(ExitCode::DONE)
-}
-
-fn explain_unimplemented(status: Status) -> Status {
-    match status.code() {
-        Code::Unimplemented => Status::failed_precondition(
-            "this proxy is too old for the command; use an upgraded proxy",
-        ),
-        _ => status,
-    }
 }

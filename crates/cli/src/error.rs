@@ -80,6 +80,16 @@ impl From<Status> for CliError {
     }
 }
 
+/// Replaces the status of a proxy that lacks an RPC with one that names the remedy.
+pub(crate) fn explain_unimplemented(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::failed_precondition(
+            "this proxy is too old for the command; use an upgraded proxy",
+        ),
+        _ => status,
+    }
+}
+
 fn invalid_field(status: &Status) -> Option<String> {
     let violations = status.get_details_bad_request()?.field_violations;
     violations.into_iter().next().map(|violation| violation.field)

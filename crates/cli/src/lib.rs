@@ -15,6 +15,7 @@ mod client_args;
 mod confirm_primary_stopped;
 mod data_loss_policy;
 pub mod duration_flag;
+mod end_quarantine;
 mod error;
 pub mod get;
 pub mod groups;

@@ -13,6 +13,7 @@ use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::confirm_primary_stopped::{self, ConfirmStoppedArgs};
 use crate::data_loss_policy::{self, OnDataLossArgs};
+use crate::end_quarantine::{self, EndQuarantineArgs};
 use crate::json::{JsonObject, millis};
 use crate::output;
 use crate::settings::{SetNodesArgs, set_nodes};
@@ -41,6 +42,8 @@ enum NodesSubcommand {
     Set(SetNodesArgs),
     /// Confirm that a node's old server is stopped after a failover
     ConfirmStopped(ConfirmStoppedArgs),
+    /// Grant locks again after a data loss, without waiting for the quarantine
+    EndQuarantine(EndQuarantineArgs),
     /// Choose whether locking waits or resumes after a data loss
     OnDataLoss(OnDataLossArgs),
 }
@@ -53,6 +56,7 @@ pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
         Some(NodesSubcommand::ConfirmStopped(args)) => {
             return confirm_primary_stopped::run(args).await;
         }
+        Some(NodesSubcommand::EndQuarantine(args)) => return end_quarantine::run(args).await,
         Some(NodesSubcommand::OnDataLoss(args)) => return data_loss_policy::run(args).await,
         None => {}
     }

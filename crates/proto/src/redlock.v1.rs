@@ -10,8 +10,8 @@ pub struct AcquireRequest {
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// Maximum time to wait while the lock is held, or while a quorum or the fencing counter is
-    /// unreachable: 0 to 1 hour. Default: 0, which makes a single attempt. The call's deadline also
-    /// ends the wait, with DEADLINE_EXCEEDED.
+    /// unreachable: 0 to 1 hour. Default: 0, which waits for neither, although the proxy still retries
+    /// a split vote. The call's deadline also ends the wait, with DEADLINE_EXCEEDED.
     ///
     /// Clock drift between the client and the nodes during the wait is deducted from the lease. The
     /// wait times out early once that drift would consume the whole TTL. With the default drift
@@ -3587,6 +3587,24 @@ pub struct OwnerShare {
     #[prost(uint64, tag = "2")]
     pub locks: u64,
 }
+/// Statement that no holder of a lost lock is still working.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndQuarantineRequest {
+    /// Group whose quarantine ends. Default (empty): `default`.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Reason to record in the audit log, at most 256 bytes.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// Result of `EndQuarantine`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndQuarantineResponse {
+    /// Names of the nodes whose quarantine has ended. Empty if the group needed none for its quorum, in
+    /// which case nothing was changed.
+    #[prost(string, repeated, tag = "1")]
+    pub resumed_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// Request to give a long hold a new end.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeHoldRequest {
@@ -5439,6 +5457,337 @@ pub mod recovery_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "redlock.v1.RecoveryService";
     impl<T> tonic::server::NamedService for RecoveryServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod quarantine_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Ends quarantines early.
+    #[derive(Debug, Clone)]
+    pub struct QuarantineServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl QuarantineServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> QuarantineServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> QuarantineServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            QuarantineServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// States that no holder of a lock that the group's nodes have lost is still working. The fewest
+        /// quarantined nodes that complete a quorum then vote with the keys that they have, and the others
+        /// are resynced. If such a holder still works, two clients can hold the same lock. The data loss
+        /// policy stays unchanged, so the next loss starts a quarantine again. Returns once a quorum votes
+        /// or after 10 seconds. A retry also applies to a loss that has happened since the first call.
+        ///
+        /// Errors:
+        ///
+        /// * INVALID_ARGUMENT: this proxy has no such group, or `reason` is too long.
+        /// * FAILED_PRECONDITION: too few nodes can resume, because the others are unreachable or unfit, or
+        ///  wait for an old server or after a clock step. Nothing was changed.
+        /// * UNAVAILABLE: no quorum voted in time. The statement may still take effect.
+        pub async fn end_quarantine(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndQuarantineRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::EndQuarantineResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/redlock.v1.QuarantineService/EndQuarantine",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("redlock.v1.QuarantineService", "EndQuarantine"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "server")]
+pub mod quarantine_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with QuarantineServiceServer.
+    #[async_trait]
+    pub trait QuarantineService: std::marker::Send + std::marker::Sync + 'static {
+        /// States that no holder of a lock that the group's nodes have lost is still working. The fewest
+        /// quarantined nodes that complete a quorum then vote with the keys that they have, and the others
+        /// are resynced. If such a holder still works, two clients can hold the same lock. The data loss
+        /// policy stays unchanged, so the next loss starts a quarantine again. Returns once a quorum votes
+        /// or after 10 seconds. A retry also applies to a loss that has happened since the first call.
+        ///
+        /// Errors:
+        ///
+        /// * INVALID_ARGUMENT: this proxy has no such group, or `reason` is too long.
+        /// * FAILED_PRECONDITION: too few nodes can resume, because the others are unreachable or unfit, or
+        ///  wait for an old server or after a clock step. Nothing was changed.
+        /// * UNAVAILABLE: no quorum voted in time. The statement may still take effect.
+        async fn end_quarantine(
+            &self,
+            request: tonic::Request<super::EndQuarantineRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::EndQuarantineResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Ends quarantines early.
+    #[derive(Debug)]
+    pub struct QuarantineServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> QuarantineServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for QuarantineServiceServer<T>
+    where
+        T: QuarantineService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/redlock.v1.QuarantineService/EndQuarantine" => {
+                    #[allow(non_camel_case_types)]
+                    struct EndQuarantineSvc<T: QuarantineService>(pub Arc<T>);
+                    impl<
+                        T: QuarantineService,
+                    > tonic::server::UnaryService<super::EndQuarantineRequest>
+                    for EndQuarantineSvc<T> {
+                        type Response = super::EndQuarantineResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EndQuarantineRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as QuarantineService>::end_quarantine(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EndQuarantineSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for QuarantineServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "redlock.v1.QuarantineService";
+    impl<T> tonic::server::NamedService for QuarantineServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

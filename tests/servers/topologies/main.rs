@@ -17,6 +17,7 @@ mod migration;
 mod mutants;
 mod outages;
 mod refusals;
+mod restarts;
 mod sentinel;
 mod setup;
 mod soak;

@@ -16,6 +16,7 @@ mod acquire_options;
 mod call_batch;
 mod confirm_primary_stopped;
 pub mod convert;
+mod end_quarantine;
 pub mod error;
 pub mod field_error;
 mod get;

@@ -48,6 +48,7 @@ pub(crate) mod migration_commit_vote;
 pub mod node_observer;
 pub mod node_recovery;
 mod operation_log;
+mod quarantine_advice;
 mod readiness;
 mod release_notifications;
 mod replacement;
@@ -476,6 +477,7 @@ impl Coordinator {
         let nodes = if voting == 1 { "node" } else { "nodes" };
         let are = if needed == 1 { "is" } else { "are" };
         let mut reasons = vec![format!("{voting} {nodes} can vote, {needed} {are} needed{waits}")];
+        reasons.extend(self.quarantine_advice());
 
         for link in &self.links {
             if link.is_up()
@@ -596,10 +598,16 @@ impl Coordinator {
     /// in the stored node list, because their replies do not count.
     fn no_quorum(&self, messages: Vec<String>) -> NoQuorum {
         let quorum = self.quorum();
+        let advice = self.quarantine_advice();
         let mut nodes = Vec::new();
-        for (node, (address, message)) in self.addresses().zip(messages).enumerate() {
+        for (node, (link, mut message)) in self.links.iter().zip(messages).enumerate() {
+            if let Some(advice) = &advice
+                && let Some(status) = quarantine_advice::quarantine_of(link)
+            {
+                message = format!("{status}; {advice}");
+            }
             if quorum.includes(node) {
-                nodes.push(NodeDiagnostic::new(address.clone(), message));
+                nodes.push(NodeDiagnostic::new(link.address().clone(), message));
             }
         }
         NoQuorum { needed: quorum.size(), nodes }

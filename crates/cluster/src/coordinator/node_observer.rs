@@ -49,8 +49,8 @@ fn report_resumption(metrics: &NodeMetrics) {
     metrics.resumed();
     warn!(
         node = metrics.address(),
-        "node resumed without a quarantine, because nodes.on_data_loss is `resume`; any lock that \
-         it has lost can be granted again"
+        "node resumed without a quarantine, because nodes.on_data_loss is `resume` or an operator \
+         ran `redlockd nodes end-quarantine`; any lock that it has lost can be granted again"
     );
 }
 

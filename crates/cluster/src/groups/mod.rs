@@ -8,7 +8,7 @@
 //! and `scatter_gather` and `watch` merge results from several groups. [`prefix_migration`],
 //! `migration_driver` and `dual_write` move a prefix to another group. `long_holds` maintains lock
 //! keys that outlive their lease. `stored_settings` and `routing_table_restore` write the settings
-//! and the routing table that the nodes store.
+//! and the routing table that the nodes store. `quarantine_end` ends a quarantine for an operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +37,7 @@ mod long_holds;
 mod migration_driver;
 mod node_group;
 pub mod prefix_migration;
+mod quarantine_end;
 mod routing_table_restore;
 mod scatter_gather;
 mod stored_settings;
@@ -46,6 +47,8 @@ mod watch;
 pub use address_reload::AddressChangeError;
 use address_reload::GroupVersions;
 pub use node_group::{NodeGroup, WorkerConnections};
+#[doc(hidden)]
+pub use quarantine_end::QuarantineEndError;
 pub use watch::MultiGroupWatch;
 
 /// How long to retry a request that fails because the routing table is changing.

@@ -77,6 +77,8 @@ pub use identity::replaced_server::DEFAULT_FAILOVER_MARGIN;
 pub use node_list::counter_handoff::FencingCounterHandoff;
 #[doc(hidden)]
 pub use recovery::lossless_failover::{ReplicationReport, UnprovenFailover};
+#[doc(hidden)]
+pub use recovery::quarantine_end::{QuarantineEnd, ResumptionBlocker};
 pub use recovery::redis_failover::ReplicationInfo;
 #[doc(hidden)]
 pub use recovery::resumption_detector::ResumptionDetector;
@@ -179,7 +181,7 @@ pub enum RecoveryAction {
     /// Let the node vote without copying any locks to it, because the cluster is new.
     Nothing,
     /// Restore the node's fencing counters, but not its locks: every lease that it might have lost
-    /// has expired by now, or the data loss policy is `resume`.
+    /// has expired by now, or the node resumes, by policy or by an operator's command.
     ///
     /// This applies when the locks could not be copied from other nodes.
     Counters,

@@ -281,7 +281,7 @@ impl MembershipView {
             return Some(Resync(sources));
         }
 
-        // Resumption: the `resume` policy accepts that a lost lock can be granted twice.
+        // Resumption: the policy or an operator accepts that a lost lock can be granted twice.
         if self.may_resume(node) {
             return Some(RestoreCounters);
         }
@@ -351,7 +351,7 @@ impl MembershipView {
             Phase::Recovering(RecoveryReason::Clock) => "quarantined",
             Phase::Recovering(_) if self.seems_new(node) => "bootstrapping",
             Phase::Recovering(_) if self.can_resync(node) => "recovering",
-            Phase::Recovering(_) if self.resumes() => "resuming",
+            Phase::Recovering(_) if self.resumes() || self.is_quarantine_ended(node) => "resuming",
             Phase::Recovering(_) => "quarantined",
             Phase::Superseded => "superseded",
             Phase::Reconfiguring => "reconfiguring",

@@ -174,8 +174,9 @@ impl MembershipView {
 
         // Only a default group without leases may write the first routing table. Without a table
         // all names belong to it, and they may be held there even if another group is new.
+        let resumes = self.resumes() || self.is_quarantine_ended(node);
         let is_unused = self.bootstrap.is_confirmed()
-            || (self.must_restore_table() && (self.has_no_leases() || self.resumes()));
+            || (self.must_restore_table() && (self.has_no_leases() || resumes));
         if is_unused && self.cluster.group.name.is_empty() && new.routes.is_empty() {
             new.routes.clone_from(&self.cluster.group.first);
         }

@@ -9,6 +9,7 @@ use crate::proto::call_batch_service_server::CallBatchService;
 use crate::proto::hold_service_server::HoldService;
 use crate::proto::lock_service_server::LockService;
 use crate::proto::operator_service_server::OperatorService;
+use crate::proto::quarantine_service_server::QuarantineService;
 use crate::proto::recovery_service_server::RecoveryService;
 use crate::proto::settings_service_server::SettingsService;
 use redlockd_api::access::authorization::Credentials;
@@ -255,6 +256,17 @@ impl RecoveryService for GrpcService {
     ) -> Result<Response<proto::ConfirmStoppedResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.confirm_stopped(message, context).await?))
+    }
+}
+
+#[tonic::async_trait]
+impl QuarantineService for GrpcService {
+    async fn end_quarantine(
+        &self,
+        request: Request<proto::EndQuarantineRequest>,
+    ) -> Result<Response<proto::EndQuarantineResponse>, Status> {
+        let (message, context) = self.split_request(request);
+        Ok(Response::new(self.0.end_quarantine(message, context).await?))
     }
 }
 

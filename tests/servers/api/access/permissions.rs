@@ -35,7 +35,7 @@ enum RequiredAccess {
     Operate,
 }
 
-const RPC_REQUIREMENTS: [(&str, RequiredAccess); 21] = [
+const RPC_REQUIREMENTS: [(&str, RequiredAccess); 22] = [
     ("Acquire", RequiredAccess::Lock),
     ("Release", RequiredAccess::Identity),
     ("Renew", RequiredAccess::Lock),
@@ -57,6 +57,7 @@ const RPC_REQUIREMENTS: [(&str, RequiredAccess); 21] = [
     ("SetNodes", RequiredAccess::Operate),
     ("SetLimits", RequiredAccess::Operate),
     ("ConfirmStopped", RequiredAccess::Operate),
+    ("EndQuarantine", RequiredAccess::Operate),
     ("ChangeHold", RequiredAccess::Force),
 ];
 
@@ -248,6 +249,13 @@ async fn call(channel: TokenChannel, method: &str, lock_id: &str) -> Result<(), 
         let request = proto::ConfirmStoppedRequest { node: "n1".to_owned(), ..Default::default() };
         return proto::recovery_service_client::RecoveryServiceClient::new(channel)
             .confirm_stopped(request)
+            .await
+            .map(drop);
+    }
+
+    if method == "EndQuarantine" {
+        return proto::quarantine_service_client::QuarantineServiceClient::new(channel)
+            .end_quarantine(proto::EndQuarantineRequest::default())
             .await
             .map(drop);
     }

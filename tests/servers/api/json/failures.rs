@@ -194,3 +194,15 @@ async fn a_stream_reports_invalid_headers_in_its_last_message() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_quarantine_ends_over_json() {
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(1).patient().named_nodes().start().await;
+    cluster.nodes[0].restart_empty();
+    until("the quarantine", async || proxy.node(0).await.quarantine_left).await;
+
+    let end = |body| call(&[&proxy.url()], "QuarantineService/EndQuarantine", body);
+    end(r#"{"group": "eu"}"#).assert_error(400, "invalid_argument", &["group"]);
+    assert_eq!(end("{}").body["resumedNodes"][0], "n1");
+}

@@ -40,6 +40,19 @@ async fn a_resumption_ends_only_the_leases_whose_keys_are_lost() {
 }
 
 #[tokio::test]
+async fn an_ended_quarantine_is_checked_like_a_resumption() {
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(3).patient().flags(&["--threads", "2"]).start().await;
+    let mut session = RawSession::open(&proxy).await;
+    let (held, _) = session.take("job", TTL_MS).await;
+
+    cluster.nodes.iter_mut().for_each(Redis::kill);
+    cluster.nodes.iter_mut().for_each(Redis::restart_empty);
+    follow_quarantine_advice(&proxy, "other").await;
+    assert_eq!(session.lost(held.lease).await.reason(), SessionLossReason::NotHeld);
+}
+
+#[tokio::test]
 async fn a_proxy_that_missed_the_recovery_reports_the_loss() {
     let cluster = start_cluster(1);
     let paused = cluster.proxy().start().await;

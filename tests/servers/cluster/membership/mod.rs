@@ -4,6 +4,7 @@ mod address_reload;
 mod clock;
 mod counter;
 mod embedded;
+mod end_quarantine;
 mod eviction;
 mod failover;
 mod full_cache;

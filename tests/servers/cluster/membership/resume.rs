@@ -63,33 +63,6 @@ async fn the_command_overrides_the_policy_that_a_proxy_asks_for() {
     }
 }
 
-/// Follows "Ending a quarantine early" in `docs/node-maintenance.md`.
-#[tokio::test]
-async fn a_temporary_resume_ends_the_quarantine_after_a_restart_of_all_nodes() {
-    let Deployment { mut cluster, proxy } = Deployment::nodes(3).patient().start().await;
-    let mut client = proxy.client().await;
-    let held = hold_on_first(3, &cluster, &proxy, "held").await;
-
-    for node in &cluster.nodes {
-        node.cli(&["SAVE"]);
-    }
-    restart_all(&mut cluster, &proxy, Redis::restart).await;
-    for node in 0..3 {
-        wait_for_quarantine(&proxy, node).await;
-    }
-
-    assert_eq!(run(&proxy, &["nodes", "on-data-loss", "resume"]).code, 0);
-    proxy.wait_for_voting(3).await;
-    assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
-
-    contended(&mut client, long_lease("held")).await;
-    release(&mut client, &held.lock_id).await;
-    assert!(token(&granted(&mut client, long_lease("held")).await) > token(&held));
-
-    restart_all(&mut cluster, &proxy, Redis::restart_empty).await;
-    wait_for_quarantine(&proxy, 0).await;
-}
-
 #[tokio::test]
 async fn a_first_start_with_groups_stores_the_routing_table() {
     let main = Redis::start(&[]);

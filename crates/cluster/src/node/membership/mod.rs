@@ -40,6 +40,8 @@ pub struct SharedMembershipState {
     /// The number of the incarnation in which [`Self::take_resumption`] last saw each node vote,
     /// and the latest long clock step at that time.
     seen_incarnations: Mutex<BTreeMap<NodeIndex, (u32, Option<u64>)>>,
+    /// Whether a resumption under `wait` has been detected since [`Self::take_resumption`].
+    has_ended_quarantine: AtomicBool,
     /// The phase of each node that the debug log last showed.
     logged_phases: Mutex<BTreeMap<NodeIndex, &'static str>>,
     epoch: Instant,
@@ -74,6 +76,7 @@ impl SharedMembershipState {
             members,
             servers: Mutex::default(),
             seen_incarnations: Mutex::default(),
+            has_ended_quarantine: AtomicBool::new(false),
             logged_phases: Mutex::default(),
             epoch: now,
             suspend_count: AtomicU32::new(0),

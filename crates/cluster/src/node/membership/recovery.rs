@@ -1,6 +1,7 @@
 //! The queries and updates with which the coordinator recovers a node that has lost data.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redlockd_engine::membership::{MembershipRecordChange, RecoveringNode, ResumptionDetector};
@@ -57,13 +58,18 @@ impl SharedMembershipState {
 
     /// Returns the previously used nodes that have resumed since `detector` was last passed.
     pub(crate) fn detect_resumptions(&self, detector: &mut ResumptionDetector) -> NodeSet {
-        detector.observe(&self.members())
+        let members = self.members();
+        let resumed = detector.observe(&members);
+        if resumed.count() > 0 && members.data_loss_policy() == DataLossPolicy::Wait {
+            self.has_ended_quarantine.store(true, Ordering::Relaxed);
+        }
+        resumed
     }
 
-    /// Returns whether the policy is `resume`, and a node has begun to vote in a new incarnation or
-    /// after a long clock step since the last call.
+    /// Returns whether a node may have resumed since the last call.
     ///
-    /// This includes a resync, because a record does not show how its node has recovered.
+    /// Under `resume`, that is any node that has begun to vote in a new incarnation or after a long
+    /// clock step. This includes a resync, because a record does not show how its node has recovered.
     pub(crate) fn take_resumption(&self) -> bool {
         let members = self.members();
         let mut seen = self.seen_incarnations.lock();
@@ -74,7 +80,10 @@ impl SharedMembershipState {
                 has_changed |= seen.insert(node, current) != Some(current);
             }
         }
-        has_changed && members.data_loss_policy() == DataLossPolicy::Resume
+
+        let has_ended_quarantine = self.has_ended_quarantine.swap(false, Ordering::Relaxed);
+        has_ended_quarantine
+            || (has_changed && members.data_loss_policy() == DataLossPolicy::Resume)
     }
 
     /// Returns the key prefixes to scan when recovering a node.

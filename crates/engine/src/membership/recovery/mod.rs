@@ -10,6 +10,7 @@ use crate::quorum::node_incarnation::{NodeSet, largest_agreeing_set};
 use crate::quorum::{NodeIndex, Quorum};
 
 pub(super) mod lossless_failover;
+pub(super) mod quarantine_end;
 pub(super) mod redis_failover;
 pub(super) mod resumption_detector;
 pub(super) mod state;
@@ -24,14 +25,21 @@ pub(super) const RESYNC_DELAY: Duration = Duration::from_secs(1);
 impl MembershipView {
     /// Returns the recovery of `node` if this proxy runs it and can write to the node.
     fn owned_recovery(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
-        let known = &self.nodes[node];
-        let record = known.record()?;
-        let joining = record.joining.as_ref()?;
+        let joining = self.writable_recovery(node)?;
 
         // A resumption is short, so no proxy waits for the one that began it.
         let is_owned = self.bootstrap.covers(node, joining)
             || (joining.ahead_ms.is_none() && self.may_resume(node))
-            || known.recovery.is_owned(joining);
+            || self.nodes[node].recovery.is_owned(joining);
+        if is_owned { Some(joining) } else { None }
+    }
+
+    /// Returns the recovery of `node` if it is current and this proxy can write to the node.
+    fn writable_recovery(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
+        let known = &self.nodes[node];
+        let record = known.record()?;
+        let joining = record.joining.as_ref()?;
+
         let is_valid = record.id >= self.incarnations.latest(node)
             && !self.must_restart_recovery(node)
             && !self.may_have_lost_data(node, record);
@@ -40,7 +48,13 @@ impl MembershipView {
             && !self.clocks.is_untrusted(node)
             && self.is_list_committed();
 
-        if is_owned && is_valid && is_ready { Some(joining) } else { None }
+        if is_valid && is_ready { Some(joining) } else { None }
+    }
+
+    /// Returns the time from the start of the node's latest incarnation to its last reply.
+    pub(super) fn incarnation_age_ms(&self, node: NodeIndex) -> u64 {
+        let began_ms = self.record(node).map_or(0, |record| record.id.unix_ms());
+        self.nodes[node].node_ms().abs_diff(began_ms)
     }
 
     /// Returns whether this recovery may copy the locks from other nodes.

@@ -3,6 +3,7 @@
 //! See `docs/design/protocol/recovery.md`, "Recovery with several proxies".
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::membership::MembershipRecordChange;
 use crate::nodes::membership_record::{MembershipRecord, RecordedRecovery};
@@ -19,6 +20,10 @@ pub(in crate::membership) struct RecoveryState {
     ///
     /// That command confirms that the node's old server is stopped.
     confirmed_id: Option<Arc<str>>,
+    /// The ID of the recovery whose quarantine an operator has ended with `nodes end-quarantine`.
+    ended_id: Option<Arc<str>>,
+    /// The time from which that command starts no resumption.
+    end_deadline: Duration,
 }
 
 /// The state that lasts until the node's record shows no recovery.
@@ -85,6 +90,19 @@ impl RecoveryState {
         recovery_id: Option<Arc<str>>,
     ) {
         self.confirmed_id = recovery_id;
+    }
+
+    pub(super) fn end_quarantine(&mut self, recovery_id: Option<Arc<str>>, deadline: Duration) {
+        self.ended_id = recovery_id;
+        self.end_deadline = deadline;
+    }
+
+    pub(super) fn ended_id(&self) -> Option<&Arc<str>> {
+        self.ended_id.as_ref()
+    }
+
+    pub(super) fn end_deadline(&self) -> Duration {
+        self.end_deadline
     }
 
     pub(in crate::membership) fn is_owned(&self, joining: &RecordedRecovery) -> bool {

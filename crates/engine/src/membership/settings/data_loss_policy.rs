@@ -143,7 +143,7 @@ impl MembershipView {
     /// The previous resumption may have used the clock of a node that does not respond now.
     #[doc(hidden)]
     pub fn resumption_time_us(&self, now: Duration) -> u64 {
-        if !self.resumes() {
+        if !self.resumes() && !self.members().any(|node| self.is_quarantine_ended(node)) {
             return 0;
         }
 
@@ -175,7 +175,8 @@ impl MembershipView {
 
     /// Returns whether a recovering node may vote now with the keys that it has.
     pub(in crate::membership) fn may_resume(&self, node: NodeIndex) -> bool {
-        if !self.resumes() || !self.is_policy_stored() {
+        let resumes_by_policy = self.resumes() && self.is_policy_stored();
+        if !resumes_by_policy && !self.resumes_by_command(node) {
             return false;
         }
 
@@ -226,8 +227,7 @@ impl MembershipView {
         let lacks_table =
             group.name.is_empty() && !group.first.is_empty() && self.routes.is_empty();
 
-        let began_ms = self.record(node).map_or(0, |record| record.id.unix_ms());
-        let waited_ms = self.nodes[node].node_ms().abs_diff(began_ms);
+        let waited_ms = self.incarnation_age_ms(node);
         lacks_table && !self.others_have_no_table && waited_ms < TABLE_RESTORE_TIMEOUT_MS
     }
 }

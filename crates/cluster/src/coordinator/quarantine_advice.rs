@@ -1,0 +1,62 @@
+//! Names `redlockd nodes end-quarantine` in the messages of a group that it can restore.
+
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
+use redlockd_engine::membership::{RecoveryReason, VoteStatus};
+
+use super::Coordinator;
+use crate::node::link::NodeLink;
+
+impl Coordinator {
+    /// Returns how an operator can end the group's quarantine. Returns `None` if a quorum votes, or
+    /// if the quarantined nodes cannot complete one.
+    pub(super) fn quarantine_advice(&self) -> Option<String> {
+        let quorum = self.quorum();
+        let voting = self.voting();
+        if quorum.reached(voting) {
+            return None;
+        }
+
+        let quarantines: Vec<_> = self.links.iter().filter_map(|it| quarantine_of(it)).collect();
+        if !quorum.reached(voting + quarantines.len()) {
+            return None;
+        }
+
+        let flag = match self.group_routing.get().map(|routing| &*routing.group) {
+            None | Some(DEFAULT_GROUP) => String::new(),
+            Some(group) => format!(" --group {group}"),
+        };
+        let mut condition = "no holder of a lost lock is still working".to_owned();
+        if quarantines.iter().any(|status| matches!(status, VoteStatus::New { .. })) {
+            condition.insert_str(0, "the cluster is not new and ");
+        }
+
+        let command = format!("run `redlockd nodes end-quarantine{flag}`");
+        Some(if self.has_evicted_recently() {
+            format!(
+                "each eviction restarts the quarantine, so give Redis more memory, or accept lost \
+                 locks with `redlockd nodes on-data-loss{flag} resume`; once the evictions have \
+                 stopped and {condition}, {command}"
+            )
+        } else {
+            format!("if {condition}, {command}")
+        })
+    }
+
+    fn has_evicted_recently(&self) -> bool {
+        let mut evictions =
+            (0..self.links.len()).filter_map(|node| self.loss_history(node).evicted_at);
+        evictions.any(|at| self.now() < at + self.longest_lease())
+    }
+}
+
+/// Returns the status of a node that is quarantined after a data loss, or `None` for any other.
+pub(super) fn quarantine_of(link: &NodeLink) -> Option<VoteStatus> {
+    let is_quarantine = |status: &VoteStatus| match status {
+        VoteStatus::New { .. } => true,
+        VoteStatus::Quarantined { because, .. } => {
+            *because != RecoveryReason::Clock && !status.awaits_old_server()
+        }
+        _ => false,
+    };
+    link.status().vote_status.filter(|status| link.is_up() && is_quarantine(status))
+}

@@ -1,0 +1,77 @@
+//! Ends a group's quarantine for an operator. See `docs/design/protocol/recovery.md`, "Ending a
+//! quarantine".
+
+use std::time::Duration;
+
+use redlockd_engine::membership::{QuarantineEnd, ResumptionBlocker};
+use redlockd_engine::quorum::NodeIndex;
+
+use super::NodeGroup;
+use crate::node::membership::SharedMembershipState;
+
+/// How long to wait for nodes that can neither vote nor resume. One that is just reconnecting may
+/// store locks that the others have lost.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the chosen nodes have to resume.
+const RESUMPTION_TIMEOUT: Duration = Duration::from_secs(8);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The reason why a group's quarantine has not ended.
+#[derive(Debug)]
+pub enum QuarantineEndError {
+    /// Too few nodes can resume, so nothing was changed. Contains those that cannot.
+    TooFewNodes(Vec<(NodeIndex, ResumptionBlocker)>),
+    /// No quorum voted in time. A resumption that has started can still finish.
+    TimedOut,
+}
+
+impl NodeGroup {
+    /// Resumes the fewest quarantined nodes that complete a quorum, and waits until it votes.
+    ///
+    /// Returns those nodes, which are none if the quorum has needed no resumption.
+    #[doc(hidden)]
+    pub async fn end_quarantine(&self) -> Result<Vec<NodeIndex>, QuarantineEndError> {
+        let Some(state) = &self.shards[0].membership else { return Ok(Vec::new()) };
+        let plan = self.plan_quarantine_end(state).await?;
+        let nodes: Vec<NodeIndex> = plan.nodes().collect();
+        if nodes.is_empty() {
+            return Ok(nodes);
+        }
+
+        // Every thread must know the plan, because each reports the resumption to its sessions.
+        let env = self.first().env();
+        let deadline = env.now() + RESUMPTION_TIMEOUT;
+        for state in self.shards.iter().filter_map(|shard| shard.membership.as_ref()) {
+            state.update(|view| view.end_quarantine(&plan, state.since_epoch(deadline)));
+        }
+
+        while !self.quorum().reached(self.voting()) {
+            if env.now() >= deadline {
+                return Err(QuarantineEndError::TimedOut);
+            }
+            env.sleep_until(env.now() + POLL_INTERVAL).await;
+        }
+        Ok(nodes)
+    }
+
+    async fn plan_quarantine_end(
+        &self,
+        state: &SharedMembershipState,
+    ) -> Result<QuarantineEnd, QuarantineEndError> {
+        let env = self.first().env();
+        let deadline = env.now() + RECONNECT_TIMEOUT;
+        loop {
+            let now = state.since_epoch(env.now());
+            let (plan, blockers) =
+                state.update(|view| (view.plan_quarantine_end(now), view.resumption_blockers(now)));
+
+            let is_needless = plan.as_ref().is_some_and(|plan| plan.nodes().len() == 0);
+            if is_needless || blockers.is_empty() || env.now() >= deadline {
+                return plan.ok_or(QuarantineEndError::TooFewNodes(blockers));
+            }
+            env.sleep_until(env.now() + POLL_INTERVAL).await;
+        }
+    }
+}
