@@ -20,6 +20,7 @@ mod client_responses;
 mod counters;
 mod deployments;
 mod distant;
+mod ended_quarantines;
 mod evictions;
 mod fairness;
 mod faults;

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use redlockd_engine::membership::FencingCounterKind;
 
-use crate::evictions;
 use crate::faults::SevereFault;
 use crate::oracle::history::{History, ObservedEventKind, RunTotals};
 use crate::oracle::{Assumptions, Violation, overlaps, stale_writes_accepted};
 use crate::run::{self, RunResult};
 use crate::sample_size::sample_of;
+use crate::{ended_quarantines, evictions};
 
 /// The number of seeds to run if `SIM_SEEDS` is unset. `make prove-sim` runs many more.
 const DEFAULT_SEEDS: u64 = 100;
@@ -153,6 +153,8 @@ pub enum RunVariant {
     Healing,
     /// A run on servers that evict keys, under either data loss policy.
     Evictions,
+    /// A run in which an operator ends the quarantines after restarts.
+    EndedQuarantines,
 }
 
 /// The run variant with only baseline faults.
@@ -167,6 +169,7 @@ impl RunVariant {
             Self::Maintenance => crate::maintenance::random(seed, counter, verbose),
             Self::Healing => crate::healing::random(seed, counter, verbose),
             Self::Evictions => evictions::random(seed, counter, verbose),
+            Self::EndedQuarantines => ended_quarantines::random(seed, counter, verbose),
             Self::Deployments => crate::deployments::random(seed, counter, verbose),
         }
     }
@@ -384,6 +387,14 @@ fn evictions_keep_the_guarantees_of_each_policy() {
     }
 }
 
+#[test]
+fn an_ended_quarantine_exposes_only_lost_locks() {
+    let sum = check_variant(RunVariant::EndedQuarantines, "quarantines");
+    if sum.runs >= ended_quarantines::RUNS_FOR_COVERAGE {
+        assert_eq!(sum.events, ended_quarantines::expected_events());
+    }
+}
+
 /// Seeds 14 and 70 reload a stale file in a partition, and seed 83 beside a wrong DNS answer. Seed
 /// 41 resumes while the fastest clock is unread.
 #[test]
@@ -453,7 +464,8 @@ fn every_guarantee_holds_while_the_deployment_changes() {
 fn quarantine_and_tokens_protect_against_severe_faults() {
     if let Some(seed) = env_number("SIM_SEED") {
         let breaks = std::env::var("SIM_BREAKS").unwrap_or_default();
-        let variants = ["moves", "deployment", "stray", "maintenance", "healing", "evictions"];
+        let variants =
+            ["moves", "deployment", "stray", "maintenance", "healing", "evictions", "quarantines"];
         if variants.contains(&breaks.as_str()) {
             return;
         }

@@ -43,6 +43,7 @@ VARIANTS = (
     ("maintenance", "maintenance_keeps_the_guarantees", "Restarts and failovers under both data loss policies"),
     ("healing", "every_correct_proxy_heals", "A total data loss, a wrong address or a wrong flag"),
     ("evictions", "evictions_keep_the_guarantees", "Servers that evict keys, under both data loss policies"),
+    ("quarantines", "an_ended_quarantine_exposes", "An operator who ends quarantines"),
 )
 SWEEPS = (
     ("sweep-leases", "sweep::guarantees", "A failure during an operation on a lease"),

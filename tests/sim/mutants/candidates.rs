@@ -68,6 +68,11 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("resume-tolerates-no-eviction", RunVariant::Evictions, Some("recovery")),
     ("only-node-is-not-opaque", RunVariant::Evictions, Some("tokens")),
     ("opaque-tokens-ignore-the-clock", RunVariant::Evictions, Some("tokens")),
+    ("command-resumes-every-node", RunVariant::EndedQuarantines, Some("exclusion")),
+    ("command-prefers-no-node", RunVariant::EndedQuarantines, Some("exclusion")),
+    ("command-ignores-the-old-server", RunVariant::EndedQuarantines, Some("exclusion")),
+    ("command-covers-later-losses", RunVariant::EndedQuarantines, Some("exclusion")),
+    ("command-outruns-token-blocks", RunVariant::EndedQuarantines, Some("tokens")),
 ];
 
 /// The number of seeds after which one of those mutants has survived, unless `SIM_SEEDS` is set.
