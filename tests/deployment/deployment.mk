@@ -29,9 +29,9 @@ test-kubernetes: $(VENV)/ready target/kustomize/ready
 OPERATIONS = PATH="$(CURDIR)/target/helm/bin:$(CURDIR)/target/kubernetes/bin:$$PATH" \
   REDLOCKD=$(BUILT)/redlockd PYTHONPATH=tests/deployment $(VENV)/bin/python -B -m unittest
 
-## test-operations: Test the Python harness, the Helm chart, the memory limits, and the alerts on recorded series
+## test-operations: Test the Python harness, the Helm chart, the memory limits, the alerts, and callers during outages
 test-operations: $(VENV)/ready target/helm/ready
-	@tools/need openssl=openssl promtool=prometheus redis-server=redis-server
+	@PATH="$$PATH:/usr/sbin" tools/need haproxy=haproxy openssl=openssl promtool=prometheus redis-server=redis-server
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	$(OPERATIONS) discover --start-directory tests/harness --top-level-directory tests
 	$(OPERATIONS) discover --start-directory tests/deployment/operations --top-level-directory tests/deployment

@@ -8,6 +8,7 @@ from .conditions import TIMEOUT, CheckFailed, require, wait_until
 from .entry_points import SandboxTest, binary_argument, run_check, step
 from .proxy import DevProxy, Proxy
 from .redis_server import Redis
+from .relay import Relay
 from .sandbox import LOCALHOST, Address, Process, Sandbox, start_thread
 from .setups import PATIENT, RESUME, Setup, one_server, redis_cluster, start_proxy, three_servers
 from .web import get, scrape
@@ -26,6 +27,7 @@ __all__ = [
     "Process",
     "Proxy",
     "Redis",
+    "Relay",
     "Sandbox",
     "SandboxTest",
     "Setup",

@@ -3,5 +3,6 @@
 import sys
 from pathlib import Path
 
-# Makes `harness` importable.
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+# Makes `harness` and the Python client importable.
+_TESTS = Path(__file__).resolve().parents[2]
+sys.path[:0] = [str(_TESTS), str(_TESTS.parent / "clients/python")]
