@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::Token;
 use crate::clock;
+use crate::compat::is_max_hold_warning;
 
 use super::outcome::{LockId, LossReason, Lost};
 
@@ -184,8 +185,7 @@ impl LeaseState {
     }
 
     fn expiry_error(&self, state: &LeaseStatus) -> Lost {
-        // A proxy also warns of a lease that nears its limit. Only the text identifies that cause.
-        let is_limited = state.risk.as_ref().is_some_and(|risk| risk.ends_with("(max_hold)"));
+        let is_limited = state.risk.as_deref().is_some_and(is_max_hold_warning);
         if is_limited || self.ends_at_max_hold(state, self.grant_delay) {
             return Lost {
                 reason: LossReason::MaxHold,

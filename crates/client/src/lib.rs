@@ -78,6 +78,7 @@ use tokio::time::Instant;
 pub mod address;
 mod background_task;
 mod command;
+mod compat;
 mod election;
 pub mod fenced;
 mod lease;

@@ -59,6 +59,19 @@ async fn a_lock_is_taken_renewed_and_released() {
     client.shutdown().await;
 }
 
+/// The client decodes the text of the proxy's warning, so this fails if only one side changes it.
+#[tokio::test]
+async fn a_lease_ends_with_max_hold_after_the_proxy_has_warned_of_that_limit() {
+    let (_cluster, _proxy, client) = start_one_proxy().await;
+
+    // The proxy warns after 3 s. The client reports the loss after 5 s, before the proxy does.
+    let request = client.lock("orders/42").ttl(LONG).max_hold(Duration::from_secs(6));
+    let lease = request.notice(Duration::from_secs(1)).acquire().await.unwrap();
+
+    assert_eq!(lease.lost().await.reason, LossReason::MaxHold);
+    client.shutdown().await;
+}
+
 #[tokio::test]
 async fn invalid_requests_and_addresses_return_errors() {
     let (_cluster, _proxy, client) = start_one_proxy().await;

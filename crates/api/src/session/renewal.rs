@@ -327,6 +327,7 @@ impl Session {
                 "no keep-alive received: the client must send at least six messages per TTL period \
                  to keep its lease"
             }
+            // The Rust client's `is_max_hold_warning` depends on the end of this text.
             RenewalBlocker::MaxHold => "the lease has reached its maximum hold time (max_hold)",
             RenewalBlocker::Revoked => {
                 "the lease was revoked and can no longer be renewed; the lock becomes free when \
