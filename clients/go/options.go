@@ -14,7 +14,7 @@ type Options struct {
 	// TTL is how long the lease lasts without a renewal. It determines how soon the lock of a
 	// crashed program becomes free, and how long an outage the lease survives. Default: 10 s.
 	TTL time.Duration
-	// Wait is how long to wait for a held lock. Default: 0, which makes one attempt.
+	// Wait is how long to wait for a held lock. Default: 0, which fails if the lock is held.
 	Wait time.Duration
 	// Owner is a label of at most 128 bytes that identifies the holder to other clients. Default:
 	// [Config.Owner].

@@ -19,7 +19,7 @@ export interface LockOptions {
    * becomes free. Default: 10,000.
    */
   ttl?: number;
-  /** How long to wait for a held lock. `Infinity` waits indefinitely. Default: 0 (one attempt). */
+  /** How long to wait for a held lock. `Infinity` waits indefinitely. Default: 0 (no wait). */
   wait?: number;
   /** A label that identifies the holder to other clients. Default: the client's `owner`. */
   owner?: string;

@@ -25,7 +25,7 @@ class Options(TypedDict, total=False):
 
     - `ttl`: How long the lease lasts without a renewal, and so how soon the lock of a crashed
       program becomes free. Default: 10.
-    - `wait`: How long to wait for a held lock. The default of 0 makes one attempt, and `math.inf`
+    - `wait`: How long to wait for a held lock. The default of 0 does not wait, and `math.inf`
       waits indefinitely.
     - `owner`: A label that identifies the holder to other clients. Default: `user@host:pid`.
     - `shared`: Acquire a shared (read) lock, which excludes only exclusive holders.

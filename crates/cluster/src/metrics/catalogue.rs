@@ -8,7 +8,7 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_attempts_total",
         MetricKind::Counter,
-        "Attempts to acquire a lock, by outcome. An Acquire request that waits can make several.",
+        "Attempts to acquire a lock, by outcome. A request can make several, even without a wait.",
     ),
     (
         "redlock_acquire_duration_seconds",
