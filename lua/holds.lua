@@ -18,8 +18,8 @@
 --        i: the expiry of the last member on the previous page (0 to start)
 --        g: each member and its TTL in ms (0: remove it), packed as for k in scan.lua. For a canary,
 --           an action replaces the TTL:
---          watch          store it, followed by the expiry of the overflow marker, if there is one
---          clear          delete it and the marker, if it is stored with the marker's current expiry
+--          watch          store it in place of any other canary, if there is an overflow marker
+--          clear          delete it and the marker, if it is still stored
 -- Reply  o: 1 if applied, {value, ms} if the key holds something else, or 0 if the lease has ended
 --        i: {member, ms, member, ms, .., next cursor (0 at the end), 0}
 --        g: 1
@@ -31,7 +31,7 @@
 -- This is a script because another holder could take the key between a read and a write. Safe to
 -- repeat, except for `watch`, which would hide a pruning in between.
 
-local max_holds, hold_page_size, canary_ttl = 100000, 500, 300000
+local max_holds, hold_page_size = 100000, 500
 
 local function hold_entry(key, value)
   return 'h' .. lease_hash(key, value) .. key
@@ -110,12 +110,16 @@ operations.i = function(key, from)
   return ok and page or is_denied(page) and {'0', 0} or error(page, 0)
 end
 
-local function apply_canary(key, tombstone, action)
-  local marker_ends = call('ZSCORE', key, 'overflow')
-  if not marker_ends then return end
-  local canary = tombstone .. marker_ends
+local function remove_canary(key)
+  call('ZREMRANGEBYSCORE', key, '-inf', 0)
+end
+
+-- A canary has the score 0. No page lists it, and older proxies remove it as expired when they prune.
+local function apply_canary(key, canary, action)
+  if not member_ttl(key, 'overflow') then return end
   if action == 'watch' then
-    call('ZADD', key, now + canary_ttl, canary)
+    remove_canary(key)
+    call('ZADD', key, 0, canary)
   elseif call('ZREM', key, canary) == 1 then
     call('ZREM', key, 'overflow')
   end
@@ -124,11 +128,10 @@ end
 arity.g = 1
 runs_when_full.g = true
 operations.g = function(key, packed)
-  local words, marker_ms = unpack_keys(packed), member_ttl(key, 'overflow') or 0
+  local words = unpack_keys(packed)
   for at = 1, #words, 2 do
     local member, ms = words[at], tonumber(words[at + 1])
-    -- Every call that writes the marker changes its expiry, which invalidates all canaries.
-    if member == 'overflow' and ms > 0 then ms = math.max(ms, marker_ms + 1) end
+    if member == 'overflow' then remove_canary(key) end
     if not ms then
       apply_canary(key, member, words[at + 1])
     elseif ms == 0 then

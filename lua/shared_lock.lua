@@ -33,9 +33,9 @@ local now = now_ms()
 local set_expiries = {}
 
 -- Removes expired members and makes the key expire with the last remaining one. Returns that time,
--- or nil if no member remains.
+-- or nil if no member remains. The score 0 belongs to the canary of holds.lua, which must stay.
 local function expire_with_last_member(key)
-  call('ZREMRANGEBYSCORE', key, '-inf', now)
+  call('ZREMRANGEBYSCORE', key, 1, now)
   local ends = call('ZREVRANGE', key, 0, 0, 'WITHSCORES')[2]
   if ends then call('PEXPIREAT', key, ends) end
   set_expiries[key] = ends and tonumber(ends)

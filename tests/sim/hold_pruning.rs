@@ -51,15 +51,16 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("marker during an outage", 3, false, |stage| boxed(outage_continues(stage))),
         scenario("marker of a large index", 3, false, |stage| boxed(large_index(stage))),
         scenario("marker and a guard", 3, false, |stage| boxed(copy_beside_a_guard(stage))),
+        scenario("marker and an unlisted copy", 3, false, |stage| boxed(unlisted_copy(stage))),
         two_prefixes,
         scenario("pruning before a canary", 3, false, |stage| {
-            boxed(pruning_overtakes(stage, stores_canary, None))
+            boxed(pruning_overtakes(stage, stores_canary, Pruner::Current))
         }),
         scenario("pruning before a marker deletion", 3, false, |stage| {
-            boxed(pruning_overtakes(stage, deletes_marker, None))
+            boxed(pruning_overtakes(stage, deletes_marker, Pruner::Current))
         }),
-        scenario("pruning that misses a canary", 3, false, |stage| {
-            boxed(pruning_overtakes(stage, deletes_marker, Some(prunes_only_tombstones)))
+        scenario("older pruning before a marker deletion", 3, false, |stage| {
+            boxed(pruning_overtakes(stage, deletes_marker, Pruner::Older))
         }),
         scenario(MANY_HOLDS, 1, false, |stage| boxed(many_holds(stage))),
     ]
@@ -105,17 +106,19 @@ async fn prune(stage: &ScenarioDriver, held: i64) {
 /// Returns whether the index of node 0 has `expected` members, apart from the overflow marker.
 fn has_members(stage: &ScenarioDriver, expected: i64) -> bool {
     let count = "local marker = redis.call('ZSCORE', 'redlockd:holds', 'overflow') \
-        return redis.call('ZCARD', 'redlockd:holds') - (marker and 1 or 0)";
-    let now = stage.world.shared.now();
-    let site = &mut stage.world.shared.state().sites[0];
-    site.server.eval(site.wall_clock(now), count, &[]) == Ok(RespValue::Integer(expected))
+        return #redis.call('ZRANGE', 'redlockd:holds', '(0', '+inf', 'BYSCORE') - (marker and 1 or 0)";
+    eval(stage, 0, count) == RespValue::Integer(expected)
 }
 
 fn has_marker(stage: &ScenarioDriver, node: usize) -> bool {
     let script = "return redis.call('ZSCORE', 'redlockd:holds', 'overflow') and 1 or 0";
+    eval(stage, node, script) == RespValue::Integer(1)
+}
+
+fn eval(stage: &ScenarioDriver, node: usize, script: &str) -> RespValue {
     let now = stage.world.shared.now();
     let site = &mut stage.world.shared.state().sites[node];
-    site.server.eval(site.wall_clock(now), script, &[]) == Ok(RespValue::Integer(1))
+    site.server.eval(site.wall_clock(now), script, &[]).unwrap()
 }
 
 /// Releases and prunes a hold that the minority keeps. Returns its lock ID.
@@ -277,6 +280,16 @@ async fn copy_beside_a_guard(stage: ScenarioDriver) {
     stage.require_ended(1, &id).await;
 }
 
+/// Repairs while the leftover copy has no entry, as after a resync during which the hold began.
+async fn unlisted_copy(stage: ScenarioDriver) {
+    let Some(id) = leave_pruned_copies(&stage).await else { return };
+    eval(&stage, 2, "return redis.call('DEL', 'redlockd:holds')");
+    repair_without_pruning(&stage, 0).await;
+
+    stage.restart_and_rejoin(0).await;
+    stage.require_ended(1, &id).await;
+}
+
 /// Repairs only under another key prefix than that of the pruned hold.
 async fn second_prefix(stage: ScenarioDriver) {
     let Some(id) = leave_pruned_copies(&stage).await else { return };
@@ -299,13 +312,24 @@ fn deletes_marker(op: &Operation) -> bool {
     index_update(op).is_some_and(|members| members.ends_with("clear"))
 }
 
-fn prunes_only_tombstones(op: &Operation) -> bool {
-    index_update(op).is_some_and(|members| !members.contains("lock:"))
+enum Pruner {
+    Current,
+    /// A 0.1.7 proxy, which knows no canary and leaves a marker that outlasts the hold unchanged.
+    Older,
 }
 
-/// Delays one `step` of proxy 1's deletion of the marker, while proxy 0 releases and prunes a hold
-/// that node 2 keeps. The `lost` writes of that pruning fail.
-async fn pruning_overtakes(stage: ScenarioDriver, step: OpFilter, lost: Option<OpFilter>) {
+/// The writes of [`Pruner::Older`]: it removes the members of all holds, and then the expired ones.
+const OLDER_PRUNING: &str = "\
+    for _, member in ipairs(redis.call('ZRANGE', 'redlockd:holds', '(0', '+inf', 'BYSCORE')) do \
+        if member ~= 'overflow' then \
+            redis.call('ZREM', 'redlockd:holds', member) \
+        end \
+    end \
+    return redis.call('ZREMRANGEBYSCORE', 'redlockd:holds', '-inf', redis.call('TIME')[1] .. '000')";
+
+/// Delays one `step` of proxy 1's deletion of the marker, while proxy 0 releases a hold that node 2
+/// keeps, and `pruner` prunes it.
+async fn pruning_overtakes(stage: ScenarioDriver, step: OpFilter, pruner: Pruner) {
     stage.wait_for_voters(0, 3).await;
     set_filter(&stage, &[2], Some(is_hold_traffic));
     prune_another_hold(&stage, 0).await;
@@ -318,13 +342,20 @@ async fn pruning_overtakes(stage: ScenarioDriver, step: OpFilter, lost: Option<O
     stage.wait(500).await;
 
     stage.drop_requests(0, &[2], Some(is_hold_traffic));
-    stage.drop_requests(0, &[0, 1], lost);
     stage.release(0, &id).await;
-    let pruning = start_pruning(&stage);
-    stage.wait(500).await;
-    pruning.abort();
-    // Only a canary can remain.
-    stage.require("a pruned hold", has_members(&stage, lost.is_some().into()));
+    stage.wait(100).await;
+    match pruner {
+        Pruner::Current => {
+            let pruning = start_pruning(&stage);
+            stage.wait(500).await;
+            pruning.abort();
+        }
+        Pruner::Older => {
+            eval(&stage, 0, OLDER_PRUNING);
+            eval(&stage, 1, OLDER_PRUNING);
+        }
+    }
+    stage.require("a pruned hold", has_members(&stage, 0));
 
     stage.stall_requests(1, &[0, 1, 2], None);
     stage.wait(200).await;

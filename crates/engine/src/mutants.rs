@@ -163,7 +163,7 @@ mod chosen {
             ("clock-step-shortens-holds", "(may_be_long_hold(key, stored, left) and", "(false and"),
             ("late-copy-is-accepted", "not is_migrating() or ", ""),
             ("marker-deletion-ignores-the-canary", "call('ZREM', key, canary) == 1", "true"),
-            ("pruning-keeps-the-marker-expiry", "math.max(ms, marker_ms + 1)", "ms"),
+            ("pruning-keeps-the-canary", "if member == 'overflow' then", "if false then"),
             ("hold-tombstone-expires", "if hold_ms then", "if false then"),
             (
                 "retry-replaces-higher-attempt",

@@ -458,13 +458,13 @@ impl Keyspace {
         Ok(count(removed.len()))
     }
 
-    /// Runs `ZREMRANGEBYSCORE`, assuming a minimum of `-inf`. Removing expired members records no
-    /// change.
+    /// Runs `ZREMRANGEBYSCORE`. Removing expired members records no change.
     fn zremrangebyscore(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let members = self.members(&words[0])?;
-        let most = integer(&words[2])?;
+        let least = if words[1] == b"-inf" { i64::MIN } else { integer(&words[1])? };
+        let removed = least..=integer(&words[2])?;
         let stay: BTreeMap<Vec<u8>, i64> =
-            members.clone().into_iter().filter(|(_, score)| *score > most).collect();
+            members.clone().into_iter().filter(|(_, score)| !removed.contains(score)).collect();
         let gone = members.len() - stay.len();
         self.set_members(&words[0], stay);
         Ok(count(gone))

@@ -6,7 +6,7 @@
 //! `redlockd_engine::operations::long_hold` makes every decision. This module reads the nodes and
 //! sends the writes, for a repair within one group, a migration to another group, or a quarantine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -16,7 +16,7 @@ use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{
-    self, DesiredHoldState, Hold, HoldIndex, IndexUpdate, LockValuesByNode, NodeHoldUpdate,
+    DesiredHoldState, Hold, HoldIndex, IndexUpdate, LockValuesByNode, NodeHoldUpdate,
 };
 use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::vote_tally::ScanEligibility;
@@ -249,12 +249,12 @@ impl<'a> HoldStore<'a> {
         hold: Option<Hold>,
         witness: Option<&'r LockValuesByNode<'r>>,
     ) -> DesiredHoldState<'r> {
-        let longest_lease = self
-            .links
-            .first()
-            .and_then(|link| link.longest_lease())
-            .unwrap_or(Ttl::LONGEST.as_duration());
-        DesiredHoldState { hold, witness, longest_lease_ms: ceil_millis(longest_lease) }
+        DesiredHoldState { hold, witness, longest_lease_ms: self.longest_lease_ms() }
+    }
+
+    fn longest_lease_ms(&self) -> u64 {
+        let longest_lease = self.links.first().and_then(|link| link.longest_lease());
+        ceil_millis(longest_lease.unwrap_or(Ttl::LONGEST.as_duration()))
     }
 
     /// Repairs missing and outdated copies of long holds on this store's nodes.
@@ -281,8 +281,7 @@ impl<'a> HoldStore<'a> {
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
             let readings = self.read(&keys).await?;
-            deletes_marker =
-                deletes_marker && readings.iter().all(LockValuesByNode::allows_marker_deletion);
+            deletes_marker = deletes_marker && self.keys_allow_marker_deletion(&readings);
 
             let mut goals = Vec::new();
             let mut index_updates = Vec::new();
@@ -327,8 +326,7 @@ impl<'a> HoldStore<'a> {
             }
         }
 
-        if deletes_marker && !mutant!("marker-is-never-deleted") {
-            self.delete_marker().await?;
+        if deletes_marker && !mutant!("marker-is-never-deleted") && self.delete_marker().await? {
             // The repair is then repeated, in case a node has kept the marker.
             totals.index_updates += 1;
         }
@@ -339,11 +337,17 @@ impl<'a> HoldStore<'a> {
         self.index.allows_marker_deletion(self.key_prefix, self.voters, self.quorum)
     }
 
-    /// Deletes the overflow marker, unless another repair has pruned since this store was read.
+    fn keys_allow_marker_deletion(&self, readings: &[LockValuesByNode<'_>]) -> bool {
+        let longest_lease_ms = self.longest_lease_ms();
+        readings.iter().all(|reading| reading.allows_marker_deletion(longest_lease_ms))
+    }
+
+    /// Deletes the overflow marker, unless a node may store a pruned hold. Returns whether it has
+    /// sent the deletion.
     ///
     /// The canary reveals a pruning after it was stored, and a second read reveals an earlier one.
-    async fn delete_marker(&self) -> Result<(), NodeErrorKind> {
-        let canary = long_hold::canary(self.env.secret());
+    async fn delete_marker(&self) -> Result<bool, NodeErrorKind> {
+        let canary: Arc<str> = format!("canary:{:032x}", self.env.secret()).into();
         for (_, (reply, _)) in self.ask_all(Operation::watch_overflow_marker(canary.clone())).await
         {
             // A canary that arrives after the second read would miss a pruning in between.
@@ -352,13 +356,15 @@ impl<'a> HoldStore<'a> {
             }
         }
 
-        if mutant!("marker-deletion-reads-once") || self.still_allows_marker_deletion().await? {
+        let is_allowed =
+            mutant!("marker-deletion-reads-once") || self.still_allows_marker_deletion().await?;
+        if is_allowed {
             self.ask_all(Operation::clear_overflow_marker(canary)).await;
         }
-        Ok(())
+        Ok(is_allowed)
     }
 
-    /// Reads the index and its keys again, and returns whether the overflow marker may be deleted.
+    /// Reads every hold again, and returns whether the overflow marker may be deleted.
     async fn still_allows_marker_deletion(&self) -> Result<bool, NodeErrorKind> {
         let nodes = (self.quorum, self.nodes);
         let store = Self::open(self.links, self.env, self.key_prefix, nodes).await?;
@@ -366,13 +372,50 @@ impl<'a> HoldStore<'a> {
             return Ok(false);
         }
 
-        for names in store.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
-            let keys = store.keys(names);
-            if !store.read(&keys).await?.iter().all(LockValuesByNode::allows_marker_deletion) {
+        // A resync writes no entry for a hold that begins after it has copied the index.
+        let mut keys: BTreeSet<Key> = store.index.keys().cloned().collect();
+        for node in self.nodes.iter() {
+            let Some(found) = self.scan_for_holds(node).await? else { return Ok(false) };
+            if !mutant!("marker-deletion-ignores-unlisted-copies") {
+                keys.extend(found);
+            }
+        }
+
+        for keys in Vec::from_iter(keys).chunks(HOLD_BATCH_SIZE) {
+            if !store.keys_allow_marker_deletion(&store.read(keys).await?) {
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    /// Returns the keys on `node` that outlast every lease, under all prefixes that a resync copies.
+    ///
+    /// Returns `None` if the node has not voted throughout, or the Redis user may not read a prefix.
+    async fn scan_for_holds(&self, node: NodeIndex) -> Result<Option<Vec<Key>>, NodeErrorKind> {
+        let longest_lease_ms = self.longest_lease_ms();
+        let mut eligibility = ScanEligibility::default();
+        let mut keys = Vec::new();
+
+        for prefix in self.links[node].prefixes_to_recover(&self.key_prefix.into()) {
+            let mut cursor = Some(Arc::from("0"));
+            while let Some(from) = cursor {
+                let (reply, metadata) =
+                    self.ask(node, Operation::scan_prefix(&prefix, &from)).await;
+                let Reply::Scanned { next, locks } = reply else {
+                    let error = error_of(reply);
+                    return if is_denied(&error) { Ok(None) } else { Err(error) };
+                };
+                if eligibility.extend(node, metadata.and_then(|metadata| metadata.vote)).is_none() {
+                    return Ok(None);
+                }
+
+                let holds = locks.into_iter().filter(|(_, lock)| lock.outlasts(longest_lease_ms));
+                keys.extend(holds.map(|(key, _)| key));
+                cursor = Some(next).filter(|next| &**next != "0");
+            }
+        }
+        Ok(Some(keys))
     }
 
     /// Sends `updates` to every node. Returns the number that all nodes have applied.

@@ -120,6 +120,12 @@ pub struct StoredLock {
 }
 
 impl StoredLock {
+    /// Returns whether the key expires in more than `ms` milliseconds, or never.
+    #[doc(hidden)]
+    pub fn outlasts(&self, ms: u64) -> bool {
+        self.left_ms.is_none_or(|left_ms| left_ms > ms)
+    }
+
     /// Returns whether the value is a guard, a placeholder for an unknown holder.
     ///
     /// A node's recovery writes it to keep the key blocked.

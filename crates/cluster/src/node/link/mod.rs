@@ -464,6 +464,11 @@ impl NodeLink {
         self.membership.as_ref().map(MembershipHandle::longest_lease)
     }
 
+    /// Returns the key prefixes that a resync scans, including `own`. Empty for the counter server.
+    pub(crate) fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
+        self.membership.iter().flat_map(|handle| handle.prefixes_to_recover(own)).collect()
+    }
+
     /// Returns the interval between health checks of an idle node.
     pub(crate) fn probe_interval(&self) -> Duration {
         self.timing.look

@@ -267,6 +267,10 @@ impl MembershipHandle {
         self.membership.longest_lease()
     }
 
+    pub(in crate::node) fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
+        self.membership.prefixes_to_recover(own)
+    }
+
     /// Returns the lowest `max_ttl` that a node of the group stores.
     pub(in crate::node) fn stored_max_ttl(&self) -> Duration {
         self.membership.stored_max_ttl()

@@ -5,20 +5,11 @@
 //!
 //! See `docs/design/protocol/lock-types.md`, "Deleting the marker".
 
-use std::sync::Arc;
-
-use super::copy_comparison::LockValuesByNode;
+use super::copy_comparison::{LockValuesByNode, lease_of};
 use super::index::HoldIndex;
 use crate::lease::identity::LeaseForm;
-use crate::lease::tombstone::deletion_member;
 use crate::quorum::Quorum;
 use crate::quorum::node_incarnation::NodeSet;
-
-/// Returns a *canary*: the tombstone of a random lease, which any pruning removes from the index.
-#[doc(hidden)]
-pub fn canary(random: u128) -> Arc<str> {
-    deletion_member(random).into()
-}
 
 fn are_all_nodes(voters: NodeSet, quorum: Quorum) -> bool {
     if mutant!("marker-deletion-needs-only-a-quorum") {
@@ -49,8 +40,10 @@ impl HoldIndex {
 
 impl LockValuesByNode<'_> {
     /// Returns whether all nodes have voted, and none can have a leftover copy under this key.
+    ///
+    /// A copy that lasts longer than `longest_lease_ms` is a hold, even without an index entry.
     #[doc(hidden)]
-    pub fn allows_marker_deletion(&self) -> bool {
+    pub fn allows_marker_deletion(&self, longest_lease_ms: u64) -> bool {
         if !are_all_nodes(self.nodes.voters(Option::is_some), self.nodes.quorum()) {
             return false;
         }
@@ -58,9 +51,11 @@ impl LockValuesByNode<'_> {
             return true;
         }
 
+        let mut holds = self.stored().filter_map(|(_, stored)| {
+            let lease = lease_of(stored).filter(|_| stored.sharers == 0)?;
+            (self.is_indexed(&lease) || stored.outlasts(longest_lease_ms)).then_some(lease)
+        });
         // A quorum lacks a pruned hold.
-        self.indexed()
-            .filter(|copy| copy.lease.form == LeaseForm::Active)
-            .all(|copy| self.is_confirmed(&copy.lease))
+        holds.all(|lease| lease.form != LeaseForm::Active || self.is_confirmed(&lease))
     }
 }

@@ -25,7 +25,6 @@ mod requester_metadata;
 pub use copy_comparison::LockValuesByNode;
 pub use index::{HoldIndex, is_tombstone};
 pub use index_cleanup::{IndexUpdate, MAX_INDEX_SIZE};
-pub use marker_deletion::canary;
 pub use replication_write::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
 pub use requester_metadata::HoldRequestMetadata;
 

@@ -310,25 +310,19 @@ fn the_marker_stays_while_a_node_may_store_a_pruned_hold() {
         ("- - -", true, "no copy"),
         ("1a9 1A9 -", true, "a quorum stores the lease"),
         ("1k9 - g", true, "a released hold has no lease to revive"),
-        ("3a9 - -", true, "an ordinary lease"),
+        ("3a1 - -", true, "an ordinary lease"),
+        ("3a9 - -", false, "a hold without an entry"),
+        ("1a1 - -", false, "a hold near its end"),
         ("1a9 1a9 ?", false, "a node was not read"),
         ("- g 1a9", false, "a copy beside a guard"),
         ("2a9 2a9 1a9", false, "a copy beside the next hold"),
     ] {
-        assert_eq!(read(&index, nodes).allows_marker_deletion(), expected, "{case}");
+        assert_eq!(read(&index, nodes).allows_marker_deletion(5_000), expected, "{case}");
     }
 
     let mut without_a_vote = read(&index, "- - ?");
     without_a_vote.record(2, None, None);
-    assert!(!without_a_vote.allows_marker_deletion());
-}
-
-#[test]
-fn pruning_removes_a_canary() {
-    let mut index = index();
-    // A node appends the marker's expiry.
-    index.add(0, &format!("{}1700000090000", canary(7)), 70_000);
-    assert_eq!(describe(index.prune_unlisted()), "o70 d0");
+    assert!(!without_a_vote.allows_marker_deletion(5_000));
 }
 
 #[test]
