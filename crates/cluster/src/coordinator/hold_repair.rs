@@ -381,6 +381,10 @@ impl<'a> HoldStore<'a> {
             }
         }
 
+        if mutant!("marker-deletion-ignores-other-prefixes") {
+            keys.retain(|key| key.starts_with(self.key_prefix));
+        }
+
         for keys in Vec::from_iter(keys).chunks(HOLD_BATCH_SIZE) {
             if !store.keys_allow_marker_deletion(&store.read(keys).await?) {
                 return Ok(false);
