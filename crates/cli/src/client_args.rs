@@ -11,9 +11,9 @@ use tonic::{Response, Status};
 
 use crate::error::{CliError, ExitCode, connect_error};
 use crate::json::JsonObject;
+use crate::outage_notice::OutageNotice;
 use crate::output::{self, WriteOutcome};
 use crate::server_options::ServerOptions;
-use crate::wait_notice::OutageNotice;
 
 /// Time allowed for a proxy to answer a request. Any time spent waiting for a lock is added to it.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);

@@ -18,8 +18,8 @@ use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::json::{JsonObject, millis};
+use crate::outage_notice::OutageNotice;
 use crate::output;
-use crate::wait_notice::OutageNotice;
 
 /// Interval between status checks while waiting for locks to migrate to another node group.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

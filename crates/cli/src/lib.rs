@@ -30,6 +30,7 @@ mod lock_args;
 mod lock_id_arg;
 mod marker;
 pub mod nodes;
+mod outage_notice;
 pub mod output;
 #[doc(hidden)]
 pub mod platform;
@@ -58,7 +59,7 @@ pub use client_args::ClientArgs;
 pub use error::connect_error;
 pub use error::{CliError, ExitCode};
 #[doc(hidden)]
+pub use outage_notice::OUTAGE_NOTICE_DELAY;
+#[doc(hidden)]
 pub use server_options::CredentialOptions;
 pub use server_options::ServerOptions;
-#[doc(hidden)]
-pub use wait_notice::OUTAGE_NOTICE_DELAY;

@@ -10,20 +10,14 @@ use std::time::Duration;
 
 use redlock_proto::get_response::State;
 use redlock_types::{clock, text};
-use tokio::time::Instant;
 
 use crate::lock_args::LockArgs;
+use crate::outage_notice::{OUTAGE_NOTICE_DELAY, OutageNotice};
 use crate::{ExitCode, ServerOptions, hold_lookup, output};
 use redlockd_format::holder::{held_for, hold_terms, owner_label};
 
 /// How long a command waits for a lock before it prints who holds it. Most waits are shorter.
 const HOLDER_NOTICE_DELAY: Duration = Duration::from_secs(1);
-
-/// How long an outage lasts before it is reported. The restart of a proxy is shorter.
-pub const OUTAGE_NOTICE_DELAY: Duration = Duration::from_secs(5);
-
-/// The time between the first two reports of an outage. It doubles after each further one.
-const FIRST_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The delay of the first lookup without a terminal, where a script may be about to bootstrap the
 /// cluster.
@@ -34,44 +28,6 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The remedy in a proxy's error for nodes that look new. No field of the error identifies them.
 const BOOTSTRAP_REMEDY: &str = "`redlockd bootstrap`";
-
-/// The schedule on which one outage is reported.
-pub(crate) struct OutageNotice {
-    /// The time of the next report. `None` before the first failure.
-    due: Option<Instant>,
-    repeat_interval: Duration,
-}
-
-impl OutageNotice {
-    pub(crate) fn new() -> Self {
-        Self { due: None, repeat_interval: FIRST_REPEAT_INTERVAL }
-    }
-
-    /// Records a failure that has lasted from `since` until now, and prints `text` if a report is
-    /// due.
-    pub(crate) fn on_failure(&mut self, since: Instant, text: impl Display) {
-        if self.take_report(since, clock::now()) {
-            output::note(text);
-        }
-    }
-
-    /// Prints `text` without waiting for the outage to last.
-    fn report_now(&mut self, text: impl Display) {
-        self.due = Some(clock::now());
-        self.on_failure(clock::now(), text);
-    }
-
-    /// Returns whether a report is due at `now`, and schedules the next one if so.
-    fn take_report(&mut self, since: Instant, now: Instant) -> bool {
-        if now < *self.due.get_or_insert(since + OUTAGE_NOTICE_DELAY) {
-            return false;
-        }
-
-        self.due = Some(now + self.repeat_interval);
-        self.repeat_interval *= 2;
-        true
-    }
-}
 
 /// The locks that a command waits for.
 pub(crate) struct AwaitedLock<'a> {
@@ -224,27 +180,5 @@ pub(crate) async fn during<T>(
         biased;
         result = work => result,
         never = notice, if !is_silent => match never {},
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the seconds at which an outage is reported that fails every `step` seconds.
-    fn reports(step: usize) -> Vec<u64> {
-        let start = clock::now();
-        let mut notice = OutageNotice::new();
-        let is_reported = |second: &u64| {
-            let now = start + Duration::from_secs(*second);
-            notice.take_report(now, now)
-        };
-        (0..300).step_by(step).filter(is_reported).collect()
-    }
-
-    #[test]
-    fn reports_follow_the_elapsed_time_and_not_the_number_of_failures() {
-        assert_eq!(reports(1), [5, 65, 185]);
-        assert_eq!(reports(10), [10, 70, 190]);
     }
 }
