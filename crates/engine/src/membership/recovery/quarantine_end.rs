@@ -58,10 +58,11 @@ impl MembershipView {
         // make all proxies choose the same nodes.
         candidates.sort_by_key(|(node, recovery)| {
             let mut is_empty = recovery.because == RecoveryReason::Missing;
+            let mut was_empty = self.nodes[*node].recovery.was_empty();
             if mutant!("command-prefers-no-node") {
-                is_empty = false;
+                (is_empty, was_empty) = (false, false);
             }
-            (is_empty, &self.cluster.nodes[*node])
+            (is_empty, was_empty, &self.cluster.nodes[*node])
         });
 
         let needed = quorum.size().saturating_sub(self.voters_in(quorum).count());

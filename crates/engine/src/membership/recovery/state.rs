@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::membership::MembershipRecordChange;
-use crate::nodes::membership_record::{MembershipRecord, RecordedRecovery};
+use crate::nodes::membership_record::{MembershipRecord, RecordedRecovery, RecoveryReason};
 
 /// This proxy's part in the recoveries of one node.
 #[derive(Clone, Debug, Default)]
@@ -35,6 +35,8 @@ struct RunningRecovery {
     owned_id: Option<Arc<str>>,
     /// The number of locks read so far from healthy nodes for this node's recovery.
     locks_read: u64,
+    /// Whether the node was found empty. Its record no longer shows that after a further restart.
+    was_empty: bool,
 }
 
 /// Returns the recovery ID and the last heartbeat in the text of a membership record.
@@ -59,6 +61,8 @@ impl RecoveryState {
 
     /// Decides whether this proxy runs the recovery `joining`, which is part of the record `text`.
     pub(in crate::membership) fn on_read(&mut self, joining: &RecordedRecovery, text: &str) {
+        self.running.was_empty |= joining.because == RecoveryReason::Missing;
+
         let is_own_write = self.last_written.as_deref() == Some(text);
         if is_own_write || (self.is_owned(joining) && !self.is_taken_over(joining)) {
             self.running.owned_id = Some(joining.mark.clone());
@@ -95,6 +99,10 @@ impl RecoveryState {
     pub(super) fn end_quarantine(&mut self, recovery_id: Option<Arc<str>>, deadline: Duration) {
         self.ended_id = recovery_id;
         self.end_deadline = deadline;
+    }
+
+    pub(super) fn was_empty(&self) -> bool {
+        self.running.was_empty
     }
 
     pub(super) fn ended_id(&self) -> Option<&Arc<str>> {

@@ -148,6 +148,17 @@ fn the_other_nodes_are_resynced_and_the_next_loss_is_quarantined() {
 }
 
 #[test]
+fn an_emptied_node_comes_last_after_a_further_restart() {
+    let mut incident = Incident::new(&[RestartsEmpty, RestartsEmpty, Restarts]);
+    for node in 0..3 {
+        incident.inflict(node, Restarts);
+    }
+    incident.wait(Duration::ZERO);
+    incident.wait(BLOCK_WAIT);
+    assert_eq!(incident.end_quarantine(), Some(vec![2, 0]));
+}
+
+#[test]
 fn a_resumption_waits_for_lost_token_blocks_and_starts_only_before_the_deadline() {
     let mut incident = Incident::new(&[RestartsEmpty]);
     assert_eq!(incident.end_quarantine(), Some(vec![0]));
