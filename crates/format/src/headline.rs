@@ -1,10 +1,16 @@
 //! States whether a proxy grants locks and, if it does not, whether held leases can be renewed.
 
+use std::time::Duration;
+
 use redlock_proto::{
     GroupStatus, ListNodesResponse, NodeRole, NodeState, NodeStatus, OverviewResponse,
 };
 
 use super::counts::count;
+use super::duration::{format_duration, from_proto};
+
+/// The round-trip time from which Redis is reported as slow. Callers' deadlines are rarely shorter.
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(100);
 
 /// The reason that a proxy gives for not being ready while it shuts down.
 ///
@@ -28,11 +34,12 @@ pub(crate) fn headline(overview: &OverviewResponse, nodes: Option<&ListNodesResp
     } else {
         let listed = count(u64::from(overview.nodes), "node");
         let votes = format!("{voting} of {listed} can vote (quorum: {quorum})");
+        let delay = nodes.and_then(describe_delay).unwrap_or_default();
         return match nodes {
             Some(nodes) if nodes.groups.len() > 1 => {
-                format!("Locks are granted. In the least healthy node group, {votes}.")
+                format!("Locks are granted. In the least healthy node group, {votes}.{delay}")
             }
-            _ => format!("Locks are granted. {votes}."),
+            _ => format!("Locks are granted. {votes}.{delay}"),
         };
     };
 
@@ -40,6 +47,32 @@ pub(crate) fn headline(overview: &OverviewResponse, nodes: Option<&ListNodesResp
         Some(renewals) => format!("{outage} {renewals}"),
         None => outage,
     }
+}
+
+/// Returns a sentence with a leading space if a grant must wait for a slow server.
+fn describe_delay(nodes: &ListNodesResponse) -> Option<String> {
+    let groups = groups_of(nodes);
+    let slowest = groups.iter().filter_map(|group| needed_round_trip(group, &nodes.nodes)).max()?;
+    if slowest < SLOW_ROUND_TRIP {
+        return None;
+    }
+
+    let time = format_duration(slowest);
+    Some(format!(" Redis responds slowly, in {time}, so calls with a shorter deadline fail."))
+}
+
+/// Returns the round-trip time of the slowest server that a grant in `group` needs.
+fn needed_round_trip(group: &GroupStatus, servers: &[NodeStatus]) -> Option<Duration> {
+    let round_trips = |role| {
+        let in_group = servers.iter().filter(|it| it.group == group.name);
+        let usable = in_group.filter(move |it| it.role() == role && it.state() == NodeState::Up);
+        usable.filter_map(|it| from_proto(it.round_trip))
+    };
+
+    let mut nodes = Vec::from_iter(round_trips(NodeRole::Lock));
+    nodes.sort_unstable();
+    let fastest_quorum = nodes.into_iter().take(group.quorum as usize);
+    fastest_quorum.chain(round_trips(NodeRole::Fence)).max()
 }
 
 /// Returns the readiness fields of the overview that the proxy of `nodes` would send.

@@ -382,6 +382,25 @@ mod tests {
     }
 
     #[test]
+    fn slow_servers_are_reported_only_if_a_grant_needs_them() {
+        let sentence = |[first, second, third, counter]: [u64; 4]| {
+            let server = |ms| NodeStatus {
+                round_trip: Some(redlock_proto::proto_duration(Duration::from_millis(ms))),
+                ..node(1, NodeState::Up, "")
+            };
+            let counter = NodeStatus { role: NodeRole::Fence.into(), ..server(counter) };
+            let nodes = vec![server(first), server(second), server(third), counter];
+            let groups = vec![group("", 3, &[])];
+            let list = ListNodesResponse { nodes, voting: 3, quorum: 2, groups, ..<_>::default() };
+            summarize_nodes(&list).sentence
+        };
+
+        assert!(!sentence([900, 1, 1, 1]).contains("slowly"));
+        assert!(sentence([900, 300, 1, 1]).contains("slowly, in 300"));
+        assert!(sentence([1, 1, 1, 200]).contains("slowly, in 200"));
+    }
+
+    #[test]
     fn only_a_lack_of_memory_lets_nodes_without_a_quorum_renew_leases() {
         let rejecting = |error: &str| {
             let detail = format!("the server rejects writes: {error}");

@@ -94,7 +94,7 @@ OUTAGES = (
     Outage(Deployment.kill_counter, "^no locks.*counter", "RedlockUnavailable", "counter|fencing token"),
     Outage(Deployment.hang_counter, "^no locks.*counter", "RedlockUnavailable", "counter|fencing token"),
     Outage(Deployment.fill_nodes, "^no locks.*memory", "RedlockUnavailable", "memory"),
-    Outage(Deployment.slow_nodes, r"up +\d{6,} us", "RedlockAttemptsAbandoned", "deadline", deadline=SLOW / 2),
+    Outage(Deployment.slow_nodes, "responds slowly", "RedlockAttemptsAbandoned", "deadline", deadline=SLOW / 2),
     Outage(Deployment.isolate_first_proxy, "^no locks.*vote", "RedlockNoQuorum"),
     Outage(Deployment.kill_first_proxy, "refused", "RedlockProxyDown"),
 )

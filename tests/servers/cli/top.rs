@@ -47,7 +47,7 @@ async fn top_prints_once_without_colours_when_piped() {
     assert_contains(
         &output.stdout,
         &[
-            "Locks are granted. 3 of 3 nodes can vote (quorum: 2).\n",
+            "Locks are granted. 3 of 3 nodes can vote (quorum: 2).",
             "1 lock.",
             r"orders/\u{202e}42",
             "app@web-3:4711",
