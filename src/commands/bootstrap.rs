@@ -206,13 +206,26 @@ fn node_problems(group: &NodeGroup) -> Vec<String> {
             // The usual message would recommend this very command.
             (ServerHealth::Quarantined, _) if is_new => match &node.status.refuses {
                 Some(why) => format!("the server rejects writes: {why}"),
-                None => "quarantined, because not every server is known to be new".to_owned(),
+                None => describe_doubt(group),
             },
             (_, why) => why,
         };
         problems.push((node.address, why));
     }
     shared_reasons::lines(problems)
+}
+
+/// Explains why an empty node of `group` has not been bootstrapped.
+fn describe_doubt(group: &NodeGroup) -> String {
+    let doubt = "quarantined, because not every server is known to be new";
+    match group.fence() {
+        Some(counter) => format!(
+            "{doubt}. If another cluster uses the counter server {}, leave its keys alone, and \
+             choose another --fencing-url",
+            counter.address
+        ),
+        None => doubt.to_owned(),
+    }
 }
 
 /// Returns the reasons why nodes of `group` cannot vote, or else why it is not ready.
