@@ -40,6 +40,7 @@ pub use ports::*;
 pub use process::*;
 pub use proxy::*;
 pub use proxy_builder::*;
+#[allow(unused_imports, reason = "the client tests cause no quarantine")]
 pub use quarantine::*;
 pub use redis::*;
 pub use wait::*;
