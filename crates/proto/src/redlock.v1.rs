@@ -206,7 +206,7 @@ pub struct Contended {
     pub reason: ::prost::alloc::string::String,
     /// Whether the holder is a copy of this request, with the same `request_id` and `attempt`. This
     /// happens when a service mesh or a gRPC retry policy resends an Acquire whose response was lost.
-    /// Retry once with a higher `attempt`, which takes over that lease.
+    /// Retry once with a higher `attempt` (at least 2), which takes over that lease.
     ///
     /// Always false for a shared lock, for a request that was queued behind another waiter, and before
     /// version 0.1.8.
@@ -347,7 +347,7 @@ pub struct RenewFailed {
     /// gRPC status code, with the meaning described at the top of `lock.proto`.
     #[prost(uint32, tag = "1")]
     pub code: u32,
-    /// Human-readable error message, with one line per node where relevant.
+    /// Human-readable error message, with the result of each node where relevant.
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
     /// Suggested delay before retrying. Absent if the error has no such hint.
@@ -433,7 +433,7 @@ pub struct CallFailed {
     /// gRPC status code, with the meaning described at the top of `lock.proto`.
     #[prost(uint32, tag = "1")]
     pub code: u32,
-    /// Human-readable error message, with one line per node where relevant.
+    /// Human-readable error message, with the result of each node where relevant.
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
     /// Suggested delay before retrying. Absent if the error has no such hint.
@@ -1172,7 +1172,7 @@ pub struct SessionFailed {
     /// SessionRelease it does not: call Release with the lock ID.
     #[prost(uint32, tag = "2")]
     pub code: u32,
-    /// Human-readable error message, with one line per node where relevant.
+    /// Human-readable error message, with the result of each node where relevant.
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
     /// Suggested delay before retrying. Absent if a retry cannot succeed.
