@@ -44,9 +44,11 @@ groups:
       # It matches only on labels that no rollout changes, and allows for targets that gained one.
       - alert: RedlockNoProxy
         expr: >-
-          max without (instance, pod, pod_template_hash, host, hostname, zone, version, node)
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (up{job="redlockd"}) == 0
-          or (group without (instance, pod, pod_template_hash, host, hostname, zone, version, node)
+          or (group without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (max_over_time(up{job="redlockd"}[1h]))
           unless on (cluster, namespace, env, app_kubernetes_io_instance)
           (up{job="redlockd"} or group by (cluster, namespace) (up{job="redlockd"})
@@ -227,13 +229,16 @@ groups:
       # delay lets Prometheus scrape that proxy.
       - alert: RedlockNodeRestarted
         expr: >-
-          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (label_replace(increase(redlock_node_restarts_total[10m]),
           "node", "$1", "exported_node", "(.+)")) > 0
-          unless max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          unless max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (label_replace(round(increase(redlock_node_restarts_total[10m])),
           "node", "$1", "exported_node", "(.+)"))
-          <= sum without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          <= sum without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (label_replace(round(increase(redlock_node_lossless_failovers_total[11m])),
           "node", "$1", "exported_node", "(.+)"))
         for: 1m
@@ -249,7 +254,8 @@ groups:
       # increase() misses a resumption that precedes the first scrape of a new proxy.
       - alert: RedlockNodeResumed
         expr: >-
-          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (label_replace(increase(redlock_node_resumptions_after_use_total[10m]) > 0
           or (redlock_node_resumptions_after_use_total > 0
           and ignoring (node, exported_node) time() - process_start_time_seconds < 600),
@@ -267,7 +273,8 @@ groups:
 
       - alert: RedlockNodeEvicting
         expr: >-
-          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node)
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, exported_node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (label_replace(increase(redlock_node_evicted_keys_total[10m]),
           "node", "$1", "exported_node", "(.+)")) > 0
         for: 0m
@@ -282,7 +289,8 @@ groups:
 
       - alert: RedlockManyLongHolds
         expr: >-
-          max without (instance, pod, pod_template_hash, host, hostname, zone, version, node)
+          max without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (redlock_group_hold_index_entries) > 75000
         for: 1m
         labels:

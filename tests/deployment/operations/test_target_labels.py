@@ -22,6 +22,7 @@ OWN_LABELS = {
 }
 #: The target labels that differ between the proxies of one installation.
 PROXY_LABELS = {"pod", "pod_template_hash", "node", "host", "hostname", "zone", "version"}
+PROXY_LABELS |= {"kubernetes_pod_name", "controller_revision_hash", "replica", "rack", "az"}
 #: The usual target labels, and one that no rule can know.
 EXTRA_LABELS = (PROXY_LABELS | {"namespace", "team"}) - OWN_LABELS
 
