@@ -194,16 +194,16 @@ async fn reads_do_not_trust_nodes_restored_from_a_snapshot() {
         wait_for_quarantine(&proxy, node).await;
     }
 
-    for (lease, reason) in [(released, "until it has recovered"), (valid, "no vote")] {
+    for lease in [released, valid] {
         let request = proto::CheckRequest { lock_id: lease.lock_id };
-        assert_unavailable(&client.check(request).await.unwrap_err(), &[reason]);
+        assert_unavailable(&client.check(request).await.unwrap_err(), &["quarantined"]);
     }
 
     let get = proto::GetRequest { name: "job".to_owned(), ..Default::default() };
-    assert_unavailable(&client.get(get).await.unwrap_err(), &["no vote"]);
+    assert_unavailable(&client.get(get).await.unwrap_err(), &["quarantined"]);
     assert_unavailable(
         &client.list(proto::ListRequest::default()).await.unwrap_err(),
-        &["cannot vote, so its list of locks"],
+        &["quarantined"],
     );
 }
 

@@ -116,7 +116,7 @@ async fn two_killed_nodes_of_five_are_tolerated() {
 }
 
 /// Returns the per-node messages of a `NO_QUORUM` error, and asserts that the status message
-/// has them too, and a line per node.
+/// lists each node with its result.
 fn node_messages(status: &Status) -> HashMap<String, String> {
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");
     let info = status.get_details_error_info().expect("an ErrorInfo");
@@ -125,7 +125,10 @@ fn node_messages(status: &Status) -> HashMap<String, String> {
     assert!(status.get_details_retry_info().is_some());
 
     for (node, message) in &info.metadata {
-        assert_contains(status.message(), &[&format!("\n  {node}: "), message]);
+        let line = status.message().lines().find(|line| line.contains(node.as_str()));
+        // A shared line merges the times and addresses that follow the kind of result.
+        let kind = message.split(':').next().unwrap();
+        assert_contains(line.unwrap_or_default(), &[node, kind]);
     }
     info.metadata
 }
