@@ -4,8 +4,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
 
+/// Lists the keys, except a proxy's test key on the counter server, which expires after a second.
 fn keys(server: &Server, pattern: &str) -> Vec<String> {
-    query(server, &format!("KEYS {pattern}"))
+    let mut keys: Vec<String> = query(server, &format!("KEYS {pattern}"));
+    keys.retain(|key| !key.starts_with("redlockd:check:"));
+    keys
 }
 
 /// Starts an endless run, and waits until it holds a lock.
