@@ -79,7 +79,7 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
     keep_safety_violations(judged)
 }
 
-/// What the oracle needs beyond the history.
+/// The records of a run that the oracle needs in addition to the history.
 #[derive(Default)]
 struct Log {
     values: BTreeMap<LeaseId, String>,

@@ -51,7 +51,7 @@ struct NodeReason {
     address: String,
     /// The texts before, between and after the values.
     texts: Vec<String>,
-    /// The same texts, with [`PLACEHOLDER`] for the address.
+    /// A copy of `texts` in which [`PLACEHOLDER`] replaces the address.
     anonymous_texts: Vec<String>,
     values: Vec<String>,
 }

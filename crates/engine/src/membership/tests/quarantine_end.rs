@@ -12,7 +12,7 @@ const BLOCK_WAIT: Duration = Duration::from_secs(3);
 /// The time for which a command stays in effect.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What happens to a node of a running cluster.
+/// The fault, if any, that a test injects into one node of a running cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Survives,
