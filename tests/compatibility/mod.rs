@@ -14,7 +14,6 @@ use redlockd::proto::DESCRIPTORS;
 
 use crate::support::*;
 
-mod dependent;
 mod paths;
 mod program;
 

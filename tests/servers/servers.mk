@@ -5,7 +5,7 @@
 # times under load add --release, because each resync copies up to 100,000 tombstones.
 prove = $(strip $(2) $(LONG_TEST) --test servers $(1) -- --nocapture $(if $(filter --ignored,$(3)),,--include-ignored) $(3))
 
-$(addprefix prove-,tokens counter replace rolling failover run jobs groups regions client restarts upgrade greed access page): need-redis
+$(addprefix prove-,tokens counter replace rolling failover run jobs groups regions restarts upgrade greed page): need-redis
 
 ## prove-tokens: Check token order over 50,000 grants while servers restart
 prove-tokens:
@@ -42,11 +42,6 @@ prove-groups:
 ## prove-regions: Measure latency with nodes in one, two and three regions
 prove-regions:
 	$(call prove,groups::regions,,--ignored)
-
-## prove-client: Build an external program against redlock-client and take a lock
-# Tests a git dependency on the last commit, and crates packaged from the working tree.
-prove-client:
-	$(call prove,compatibility::dependent,,--ignored)
 
 ## prove-restarts: Check exclusion over 500 restarts of nodes without persistence
 # Erases majorities, and repeats that run with a shortened quarantine to show that the check can
@@ -85,11 +80,6 @@ target/upgrade/%/redlockd:
 prove-greed:
 	$(call prove,neighbour --release,GREED_MS=$(or $(GREED_MS),5000))
 
-## prove-access: Measure the cost of authentication and access control
-prove-access:
-	$(CARGO) build --release --locked --workspace --bin redlockd
-	$(call prove,access::overhead,ACCESS_MS=$(or $(ACCESS_MS),3000) ACCESS_AT=$(abspath $(TARGET))/release/redlockd)
-
 ## prove-page: Measure the status page with a million locks and 10,000 waiters
 # Measures a release build. PROFILE=dist selects the packaged build.
 prove-page:
@@ -121,5 +111,5 @@ soak: need-redis
 	DURATION=$(DURATION) $(LONG_TEST) --test servers faults::random::run:: -- --include-ignored --nocapture --test-threads 1
 
 .PHONY: prove-tokens prove-counter prove-replace prove-rolling prove-failover prove-run prove-jobs
-.PHONY: prove-groups prove-regions prove-client prove-restarts prove-upgrade prove-greed
-.PHONY: prove-access prove-page prove-cluster prove-maintenance test-matrix soak
+.PHONY: prove-groups prove-regions prove-restarts prove-upgrade prove-greed
+.PHONY: prove-page prove-cluster prove-maintenance test-matrix soak
