@@ -18,11 +18,11 @@ from tools.evidence.parsing import totals
 from tools.evidence.results import CodeChangedError, Results
 
 GRANTS = partial(totals, r"(\d+) grants")
+TABLE = Table("all", ("Check", "Grants"))
 CHECKS = [
-    Check("chunks", ["sh target/a", "sh target/b"], [Row(["Chunks"], GRANTS)]),
-    Check("single", ["sh target/c"], [Row(["Single"], GRANTS)]),
+    Check("chunks", ["sh target/a", "sh target/b"], [Row(TABLE, ["Chunks"], GRANTS)], ["tests/sim"]),
+    Check("single", ["sh target/c"], [Row(TABLE, ["Single"], GRANTS)], ["clients"]),
 ]
-TABLES = [Table("all", ["Check", "Grants"], CHECKS)]
 PAGE = "Before\n<!-- evidence: all -->\n| Single | 999 |\n<!-- /evidence: all -->\nAfter\n"
 
 
@@ -35,6 +35,7 @@ class Evidence(unittest.TestCase):
         self.write(".gitignore", "/target")
         self.write("Cargo.toml", 'version = "1.2.3"')
         self.write("docs/evidence.md", PAGE)
+        self.write("docs/evidence.json", "{}")
         self.write("target/calls", "")
         for name in "abc":
             self.script(name, "echo 600 grants")
@@ -42,41 +43,42 @@ class Evidence(unittest.TestCase):
     def test_a_run_replaces_only_the_marked_text(self) -> None:
         self.update()
 
-        self.assertRegex(self.page(), r"^Before\n<!-- evidence: all -->\n\n.* version 1\.2\.3 ")
+        self.assertRegex(self.page(), r"^Before\n<!-- evidence: all -->\n\nVersion 1\.2\.3:\n")
         self.assertIn("| Chunks | 1,200 |\n| Single | 600 |\n\n<!-- /evidence: all -->\nAfter\n", self.page())
 
-    def test_a_row_that_was_not_run_loses_its_figures(self) -> None:
+    def test_a_row_that_has_never_run_has_no_figures(self) -> None:
         self.update("chunks")
 
         self.assertIn("| Single | Not run |", self.page())
         self.assertNotIn("| 999 |", self.page())
 
-    def test_results_outlast_a_change_of_the_manual_the_tests_or_the_packaging(self) -> None:
-        self.update("single")
-        self.write("clients/README.md", "new")
-        self.write("tests/new.rs", "new")
-        self.write("deploy/release.mk", "new")
+    def test_a_change_discards_only_the_checks_that_use_the_file(self) -> None:
+        self.update()
+        for name, calls in [("docs/new.md", []), ("clients/new.py", ["c"]), ("unknown", ["a", "b", "c"])]:
+            self.write("target/calls", "")
+            self.write(name, "new")
 
-        self.update("all")
+            self.update()
 
-        self.assertEqual(self.calls(), ["c", "a", "b"])
+            self.assertEqual(self.calls(), calls)
 
-    def test_a_checkout_without_logs_keeps_the_other_rows_of_the_same_code(self) -> None:
+    def test_a_checkout_without_logs_runs_only_the_checks_without_a_result(self) -> None:
         self.update("chunks")
         shutil.rmtree(self.root / "target/evidence")
 
-        self.update("single")
+        self.update()
 
+        self.assertEqual(self.calls(), ["a", "b", "c"])
         self.assertIn("| Chunks | 1,200 |\n| Single | 600 |", self.page())
 
-    def test_results_of_other_code_are_not_reused(self) -> None:
+    def test_a_result_of_other_code_stays_with_its_version_but_allows_no_release(self) -> None:
         self.update()
-        self.write("src/new.rs", "new")
+        self.write("Cargo.toml", 'version = "1.2.4"')
 
         self.update("single")
 
-        self.assertEqual(self.calls(), ["a", "b", "c", "c"])
-        self.assertIn("| Chunks | Not run |", self.page())
+        self.assertIn("| Chunks | 1,200 | 1.2.3 |\n| Single | 600 | 1.2.4 |", self.page())
+        self.assertRaisesRegex(EvidenceError, "chunks ran on other code, of version 1.2.3$", self.verify)
 
     def test_a_failed_check_has_no_figures_and_resumes_at_its_failed_command(self) -> None:
         self.script("b", "echo 600 grants; exit 1")
@@ -112,6 +114,14 @@ class Evidence(unittest.TestCase):
         self.assertEqual(before.pending(CHECKS[1]), ["sh target/c"])
         self.assertEqual(self.page(), PAGE)
 
+    def test_an_edit_during_a_run_stops_it_before_the_first_affected_check(self) -> None:
+        self.script("a", "echo 600 grants; mkdir clients; echo > clients/new.py")
+
+        self.assertRaisesRegex(CodeChangedError, "single", self.update)
+
+        self.assertEqual(self.calls(), ["a", "b"])
+        self.assertEqual(Results(self.root).pending(CHECKS[0]), [])
+
     def test_a_check_inherits_only_the_variables_of_toolchains(self) -> None:
         self.script("c", "echo $LEASES$CARGO_BUILD_JOBS$MAKEFLAGS grants")
 
@@ -128,23 +138,24 @@ class Evidence(unittest.TestCase):
 
         self.assertEqual(self.calls(), [])
 
-    def test_a_table_can_be_on_another_page(self) -> None:
-        self.update()
+    def test_a_check_can_fill_tables_on_two_pages(self) -> None:
         self.write("docs/other.md", PAGE)
-        tables = [*TABLES, replace(TABLES[0], page="docs/other.md")]
-        self.assertRaisesRegex(EvidenceError, "docs/other.md", verify, tables, Results(self.root))
+        other = Row(replace(TABLE, page="docs/other.md"), ["Other"], GRANTS)
+        checks = [replace(CHECKS[1], rows=[*CHECKS[1].rows, other])]
 
-        update(tables, [], Results(self.root))
+        with redirect_stdout(io.StringIO()):
+            update(checks, checks, Results(self.root))
 
-        self.assertEqual((self.root / "docs/other.md").read_text(), self.page())
+        self.assertIn("| --- |\n| Single | 600 |\n\n", self.page())
+        self.assertIn("| --- |\n| Other | 600 |\n\n", (self.root / "docs/other.md").read_text())
 
     def test_a_release_needs_the_tables_of_its_code_but_no_logs(self) -> None:
         self.update()
         shutil.rmtree(self.root / "target/evidence")
         self.verify()
 
-        self.write("src/new.rs", "new")
-        self.assertRaisesRegex(EvidenceError, "not written for this code", self.verify)
+        self.write("clients/new.py", "new")
+        self.assertRaisesRegex(EvidenceError, "docs/:\n  the check single ran on other code[^\n]*$", self.verify)
 
     def test_a_release_is_refused_for_each_check_that_failed_or_has_not_run(self) -> None:
         self.script("a", "exit 1")
@@ -152,18 +163,26 @@ class Evidence(unittest.TestCase):
 
         self.assertRaisesRegex(EvidenceError, "chunks failed\n.*single has not run", self.verify)
 
-    def test_a_release_is_refused_if_a_row_was_deleted(self) -> None:
+    def test_a_release_is_refused_if_the_page_was_edited(self) -> None:
         self.update()
         self.write("docs/evidence.md", self.page().replace("| Single | 600 |\n", ""))
 
-        self.assertRaisesRegex(EvidenceError, "single has not run", self.verify)
+        self.assertRaisesRegex(EvidenceError, "table all in docs/evidence.md differs", self.verify)
+
+    def test_a_release_is_refused_if_a_check_has_a_new_command_or_row(self) -> None:
+        self.update()
+        longer = replace(CHECKS[1], commands=["sh target/c longer"])
+        wider = replace(CHECKS[1], rows=[Row(TABLE, ["New"], GRANTS)])
+
+        self.assertRaisesRegex(EvidenceError, "single ran on other code", verify, [longer], Results(self.root))
+        self.assertRaisesRegex(EvidenceError, "single lacks a row", verify, [wider], Results(self.root))
 
     def verify(self) -> None:
-        verify(TABLES, Results(self.root))
+        verify(CHECKS, Results(self.root))
 
     def update(self, *names: str) -> None:
         with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-            update(TABLES, select(TABLES, names), Results(self.root))
+            update(CHECKS, select(CHECKS, names), Results(self.root))
 
     def write(self, name: str, text: str) -> None:
         file = self.root / name

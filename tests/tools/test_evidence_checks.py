@@ -1,17 +1,27 @@
 """Tests the commands and parsers of `make evidence`. `evidence_outputs` has abridged outputs of the checks."""
 
 import re
+import subprocess
 import unittest
+from pathlib import Path
 
-from tools.evidence import page, simulation
-from tools.evidence.__main__ import all_tables, select
-from tools.evidence.model import EvidenceError
+from tools.evidence import page, published, simulation
+from tools.evidence.__main__ import all_checks
+from tools.evidence.model import EvidenceError, tables_of
 
 from machine import ROOT
 from test_make import makefile_lines
 
-TABLES = all_tables("1")
-CHECKS = {check.name: check for check in select(TABLES, [])}
+CHECKS = {check.name: check for check in all_checks("1")}
+
+#: The long targets that need no schedule, because they only combine or enlarge scheduled ones.
+VARIANT_TARGETS = {"test-all", "test-rust", "prove-sim", "prove-sweep"}
+
+
+def tracked(*patterns: str) -> list[Path]:
+    return [
+        ROOT / name for name in subprocess.check_output(["git", "ls-files", *patterns], cwd=ROOT, text=True).split()
+    ]
 
 
 def recorded(name: str) -> str:
@@ -23,15 +33,14 @@ def parse(name: str, output: str) -> str:
 
 
 class Commands(unittest.TestCase):
-    def test_every_table_has_markers_that_enclose_no_others(self) -> None:
-        for table in TABLES:
-            text = (ROOT / table.page).read_text()
-            start, end = page.locate(text, table)
+    def test_the_pages_show_the_published_results(self) -> None:
+        checks = list(CHECKS.values())
 
-            self.assertNotIn("<!--", text[start:end])
+        for table in tables_of(checks):
+            self.assertEqual(page.read(ROOT, table), page.render(table, checks, published.load(ROOT)))
 
     def test_the_simulations_run_last(self) -> None:
-        simulations = [check.name for check in select(simulation.tables(1), [])]
+        simulations = [check.name for check in simulation.checks(1)]
 
         self.assertEqual(list(CHECKS)[-len(simulations) :], simulations)
 
@@ -46,12 +55,30 @@ class Commands(unittest.TestCase):
         for check in CHECKS.values():
             self.assertIn(check.commands[0].split()[1], targets)
 
+    def test_every_long_target_runs_in_ci_the_evidence_the_release_or_on_a_schedule(self) -> None:
+        makefiles = "".join(file.read_text() for file in tracked("Makefile", "*.mk"))
+        targets = set(re.findall(r"^## ((?:test|prove)-[\w-]+):", makefiles, re.MULTILINE))
+
+        scripts = [file.read_text() for file in tracked(".ci/run", ".github/workflows")]
+        commands = [command for check in CHECKS.values() for command in check.commands]
+        scheduled = re.findall(r"(?:make|  -) ([\w-]+)", re.sub("#.*", "", "\n".join(scripts + commands)))
+
+        self.assertEqual(targets - set(scheduled), VARIANT_TARGETS)
+
     def test_the_chunks_have_distinct_seeds(self) -> None:
         chunks = re.findall(r"SIM_FIRST=(\d+) SIM_SEEDS=(\d+)", " ".join(CHECKS["baseline"].commands))
 
         seeds = [int(first) + offset for first, count in chunks for offset in range(int(count))]
 
         self.assertEqual(seeds, list(range(1, 501)))
+
+    def test_every_variant_of_the_simulation_has_a_row(self) -> None:
+        source = (ROOT / "tests/sim/random_runs.rs").read_text()
+        variants = re.findall(r"^    \w+,$", source.split("enum RunVariant {")[1].split("}")[0], re.MULTILINE)
+
+        self.assertEqual(len(simulation.VARIANTS), len(variants))
+        for _, test, _ in simulation.VARIANTS:
+            self.assertEqual(len(re.findall(rf"#\[test\]\nfn \w*{test}", source)), 1, test)
 
     def test_every_severe_fault_has_a_row(self) -> None:
         source = (ROOT / "tests/sim/faults.rs").read_text()
@@ -62,21 +89,21 @@ class Commands(unittest.TestCase):
 class Parsers(unittest.TestCase):
     def test_each_figure_is_in_its_place(self) -> None:
         expected = {
-            "cluster": "grants and 3 faults",
-            "counter": "None of 2,064 tokens repeated or decreased in 20 data losses",
-            "failover": "adopted every lease",
-            "greed": "72.7 ms beside listings of all locks (control: 35.1 ms)",
-            "groups": "3,185 cycles and 2 migrations",
+            "cluster": "| 3 faults | 0",
+            "counter": "2,064 | 20 losses | 0",
+            "failover": "| All",
+            "greed": "Full listings | 72.7 ms | 35.1 ms",
+            "groups": "3,185 | 2 migrations",
             "haproxy": "8 to 10 connections",
-            "jobs": "5 periods, with 1 restarts, 1 outages and 25 requests",
-            "page": "2,000 locks held, 2 of 2 page loads counted all 200 waiters",
-            "parity": "Pairs of these events | 3 | 105 / 116 | 336 / 336 | 336 / 336 | 11.2 / 11.2 | 0 / 0",
+            "jobs": "5 periods, 1 restarts, 1 outages, 25 rate-limited requests",
+            "page": "2,000 | 200 | 2/2 | 377 ms | 377 ms | 39.7 %",
+            "parity": "Pairs of these events | 3 | 105/116 | 336/336 | 336/336 | 11.2/11.2 | 0/0",
             "pauses": "One server | `resume` | 0.1 s, continues | 0.3 s, **ends** | 0.3 s, continues | 0.2 s",
-            "replace": "5,127 cycles and 5 replacements",
-            "run": "In 2 trials",
+            "replace": "5,127 | 5 replacements",
+            "run": "2 trials, 0 repeated",
             "sweep-changes": "| 2,652 | 0",
-            "tokens": "2,006 grants, with 7 restarts of the counter server and 8 of proxies",
-            "upgrade": "54,194 cycles and 36 restarts",
+            "tokens": "2,006 | 7/8 | 0",
+            "upgrade": "54,194 | 36 restarts",
         }
         for name, text in expected.items():
             with self.subTest(name):
@@ -90,8 +117,8 @@ class Parsers(unittest.TestCase):
 
     def test_chunks_are_added_and_must_be_complete(self) -> None:
         expected = {
-            "baseline": "only | 200 | 20,356 | 0 | 134 | 0",
-            "severe": "on a node | 200 | 4,600 | 14, in 8 of the runs | 128 | 0",
+            "baseline": "only | 20,356 | 0 | 134 | 0",
+            "severe": "on a node | 4,600 | 14 in 8 runs | 128 | 0",
         }
         for name, text in expected.items():
             self.assertRaises(EvidenceError, parse, name, recorded(name))
@@ -105,12 +132,12 @@ class Parsers(unittest.TestCase):
 
         few, many, majority = parse("restarts", first + second.replace("221.6ms", "5.0µs")).splitlines()
 
-        self.assertIn("221.6 ms instead of 294.1 ms", few)
-        self.assertIn("5.0 µs instead of 294.1 ms", many)
-        self.assertIn("657 grants and 6 node restarts. Overlaps with a quarter of the quarantine: 9.", majority)
+        self.assertIn("2 | 1,667 | 0 | 8.2/8.2 s | 294.1 ms | 221.6/647.2/647.2 ms", few)
+        self.assertIn("294.1 ms | 5.0 µs/647.2 ms/647.2 ms", many)
+        self.assertIn("657 | 6 restarts | 0 (control: 9)", majority)
 
     def test_upgrades_need_all_runs_of_each_release(self) -> None:
-        self.assertIn("108,388 cycles and 72 restarts", parse("upgrade", recorded("upgrade") * 2))
+        self.assertIn("108,388 | 72 restarts, 2 releases", parse("upgrade", recorded("upgrade") * 2))
         self.assertRaises(EvidenceError, parse, "upgrade", recorded("upgrade") + "== upgrade from 362faa5\n")
 
     def test_steady_separates_its_phases(self) -> None:
@@ -122,8 +149,8 @@ class Parsers(unittest.TestCase):
 
         healthy, outage = parse("steady", output).splitlines()
 
-        self.assertIn("600 s at 1,000 per second. A node had up to 5,000 hold index entries", healthy)
-        self.assertIn("2.5 MB. All 20 daily jobs", outage)
+        self.assertEqual(healthy, "0 | 600 | 1,000 | 5,000 | 1.5 | 20/20")
+        self.assertEqual(outage, "1 | 600 | 300 | 7 | 2.5 | 20/20")
         self.assertRaises(EvidenceError, parse, "steady", output.replace("0 failed", "10 failed"))
 
     def test_migration_needs_both_drop_ins(self) -> None:
@@ -131,7 +158,7 @@ class Parsers(unittest.TestCase):
         python = "".join(f"redis in the stage {stage}: {count} of 9 passed\n" for stage, count in passed.items())
         node = "    # 288 grants\n    # 228 grants\n"
 
-        self.assertRegex(parse("migration", python * 2 + node), "14 of 18 in `redlockd`.*\n.* 516 grants")
+        self.assertRegex(parse("migration", python * 2 + node), "18/18, 18/18, 14/18\n.* 516 grants")
         self.assertRaises(EvidenceError, parse, "migration", python + "skipped: everything")
 
     def test_pauses_omits_no_row(self) -> None:
@@ -142,13 +169,13 @@ class Parsers(unittest.TestCase):
     def test_conformance_needs_every_client(self) -> None:
         client = "test table::java ... \x1b[0m2400 of 2400 cases pass\n"
 
-        self.assertIn("All 16,800 cases", parse("conformance", client * 7))
+        self.assertIn("16,800 cases", parse("conformance", client * 7))
         self.assertRaises(EvidenceError, parse, "conformance", client * 6)
 
     def test_soak_needs_both_tests(self) -> None:
         summary = 'Run: {"calls": "90", "faults": "3", "grants": "20", "losses": "7"}\n'
 
-        self.assertIn("40 grants and 6 faults", parse("soak", f"hold: {summary}guarded: {summary}"))
+        self.assertIn("40 | 6 faults", parse("soak", f"hold: {summary}guarded: {summary}"))
         self.assertRaises(EvidenceError, parse, "soak", f"hold: {summary}")
 
     def test_parity_omits_no_run(self) -> None:

@@ -1,7 +1,7 @@
 """The tables of the manual, and the checks that fill them."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 
@@ -10,7 +10,16 @@ class EvidenceError(Exception):
 
 
 @dataclass(frozen=True)
+class Table:
+    #: The name in the page's `<!-- evidence: NAME -->` marker.
+    name: str
+    columns: tuple[str, ...]
+    page: str = "docs/evidence.md"
+
+
+@dataclass(frozen=True)
 class Row:
+    table: Table
     #: The leading cells, which the row also has without a result.
     labels: Sequence[str]
     #: Returns the other cells, from the output of one or more of the check's commands.
@@ -23,6 +32,10 @@ class Check:
     #: Each command's output is stored separately, so a run can resume between two of them.
     commands: Sequence[str]
     rows: Sequence[Row]
+    #: The paths that count for this check although `inputs.EXCLUDED` covers them.
+    uses: Sequence[str]
+    #: The seeds for the table's caption, such as "seeds 1 to 500".
+    seeds: str = ""
 
     def parse(self, output: str) -> list[list[str]]:
         # A build tool's colour code can directly precede a figure.
@@ -30,11 +43,5 @@ class Check:
         return [[*row.labels, *row.parse(text)] for row in self.rows]
 
 
-@dataclass(frozen=True)
-class Table:
-    #: The name in the page's `<!-- evidence: NAME -->` marker.
-    name: str
-    columns: Sequence[str]
-    checks: Sequence[Check]
-    note: str = ""
-    page: str = "docs/evidence.md"
+def tables_of(checks: Iterable[Check]) -> list[Table]:
+    return list(dict.fromkeys(row.table for check in checks for row in check.rows))

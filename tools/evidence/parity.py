@@ -3,11 +3,13 @@
 import re
 from functools import partial
 
+from .inputs import LOAD_GENERATOR, PYTHON_KIT
 from .model import Check, EvidenceError, Row, Table
 from .parsing import find_all, total
 
 PAUSE = "Longest pause (s)"
 COLUMNS = ("First attempts failed", "Free locks granted", "Jobs finished", PAUSE, "Overlaps")
+TABLE = Table("parity", ("Events", "Runs", *COLUMNS))
 RUN = r"\| `(\S+)` \|" + r" ([\d.]+ / [\d.]+) \|" * len(COLUMNS) + r" 0 \| pass \|"
 
 #: Each group's label, and the pattern of its runs' names.
@@ -53,9 +55,17 @@ def _group(pattern: str, output: str) -> list[str]:
     cells = [str(len(runs))]
     for index, column in enumerate(COLUMNS):
         sides = zip(*(run[index].split(" / ") for run in runs), strict=True)
-        cells.append(" / ".join(max(side, key=float) if column == PAUSE else total(side) for side in sides))
+        cells.append("/".join(max(side, key=float) if column == PAUSE else total(side) for side in sides))
     return cells
 
 
-ROWS = [Row([label], partial(_group, pattern)) for label, pattern in GROUPS.items()]
-TABLE = Table("parity", ["Events", "Runs", *COLUMNS], [Check("parity", ["make prove-parity"], ROWS)], "The seed is 1.")
+ROWS = [Row(TABLE, [label], partial(_group, pattern)) for label, pattern in GROUPS.items()]
+USES = (
+    *PYTHON_KIT,
+    *LOAD_GENERATOR,
+    "clients/python",
+    "tests/external/external.mk",
+    "tests/external/parity",
+    "tests/support/resolver.c",
+)
+CHECK = Check("parity", ["make prove-parity"], ROWS, USES, "seed 1")

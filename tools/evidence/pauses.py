@@ -5,9 +5,11 @@ from functools import partial
 
 from .model import Check, Row, Table
 from .parsing import find_all
+from .targets import TOPOLOGY_TESTS
 
 EVENTS = ("Clean restart", "Data loss", "Planned failover", "Unplanned failover")
 COLUMNS = ("Setup", "Policy", *EVENTS)
+TABLE = Table("pauses", COLUMNS, page="docs/redis-setups.md")
 POLICIES = ("`wait`", "`resume`")
 SETUPS = (
     "One server",
@@ -27,5 +29,5 @@ def _effects(setup: str, policy: str, output: str) -> list[str]:
     return list(cells)
 
 
-ROWS = [Row([setup, policy], partial(_effects, setup, policy)) for policy in POLICIES for setup in SETUPS]
-TABLE = Table("pauses", COLUMNS, [Check("pauses", ["make prove-maintenance"], ROWS)], page="docs/redis-setups.md")
+ROWS = [Row(TABLE, [setup, policy], partial(_effects, setup, policy)) for policy in POLICIES for setup in SETUPS]
+CHECK = Check("pauses", ["make prove-maintenance"], ROWS, TOPOLOGY_TESTS)

@@ -1,19 +1,16 @@
-"""Runs commands, and stores their output under a hash of the code."""
+"""Runs a check's commands, and stores their output under the hash of its inputs."""
 
 import hashlib
 import os
 import re
 import shlex
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
+from .inputs import hash_files, hash_inputs
 from .model import Check, EvidenceError
-
-#: Correcting the manual, a parser or one test must not discard hours of results.
-NOT_CODE = ("*.md", "docs", "bench/micro", "tools/evidence", "tests")
-
-#: No check uses the packaging, the CI scripts or the client benchmarks.
-NOT_CHECKED = (".ci", ".github", "bench/clients", "deploy", "tools/deb", "tools/pgo", "tools/release")
+from .published import Published
 
 #: The variables of toolchains and package managers. Others, such as `BINARY`, `LEASES` or `MAKEFLAGS`,
 #: could change what a check tests.
@@ -26,20 +23,7 @@ INHERITED_VARIABLES = re.compile(
 
 
 class CodeChangedError(Exception):
-    """The working tree changed during a run, so no further result can be stored."""
-
-
-def hash_code(root: Path) -> str:
-    """Hashes the working tree, including uncommitted changes and new files."""
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--"]
-    names = subprocess.check_output([*command, *(f":!{path}" for path in NOT_CODE + NOT_CHECKED)], cwd=root)
-
-    digest = hashlib.sha256()
-    for name in sorted(names.split(b"\0")):
-        file = root / os.fsdecode(name)
-        if file.is_file():
-            digest.update(name + b"\0" + hashlib.sha256(file.read_bytes()).digest())
-    return digest.hexdigest()[:12]
+    """A check's inputs changed during a run, so its result cannot be stored."""
 
 
 class Results:
@@ -47,33 +31,55 @@ class Results:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.code_hash = hash_code(root)
-        self.directory = root / "target/evidence" / self.code_hash
+        self.directory = root / "target/evidence"
+        self._files = hash_files(root)
+        self._hashes: dict[tuple[str, ...], str] = {}
+
+        manifest = (root / "Cargo.toml").read_text(encoding="utf-8")
+        self._version: str = re.findall(r'^version = "(.+)"', manifest, re.MULTILINE)[0]
+
+    def hash(self, uses: Sequence[str]) -> str:
+        """Returns the hash of a check's inputs, as they were at the start of the run."""
+        key = tuple(uses)
+        if key not in self._hashes:
+            self._hashes[key] = hash_inputs(self._files, uses)
+        return self._hashes[key]
+
+    def fingerprint(self, check: Check) -> str:
+        """Returns a hash of the check's inputs and commands."""
+        return hashlib.sha256("\n".join([self.hash(check.uses), *check.commands]).encode()).hexdigest()[:12]
 
     def pending(self, check: Check) -> list[str]:
-        return [command for command in check.commands if not self._log(command).exists()]
+        return [command for command in check.commands if not self._log(check, command).exists()]
 
     def has_failed(self, check: Check) -> bool:
-        return any(self._log(command).with_suffix(".failed").exists() for command in self.pending(check))
+        return any(self._log(check, command).with_suffix(".failed").exists() for command in self.pending(check))
 
-    def rows(self, check: Check) -> list[list[str]]:
-        """Returns the cells of a check that has no pending command."""
-        return check.parse("\n".join(self._read(check, command) for command in check.commands))
+    def outcome(self, check: Check) -> Published | None:
+        """Returns the result to publish, or `None` if the check has neither finished nor failed."""
+        if self.has_failed(check):
+            rows = None
+        elif self.pending(check):
+            return None
+        else:
+            output = "\n".join(self._read(check, command) for command in check.commands)
+            rows = [" | ".join(cells) for cells in check.parse(output)]
+        return Published(self._version, self.fingerprint(check), check.seeds, rows)
 
     def complete(self, check: Check) -> None:
         """Runs the pending commands, up to the first that fails or has unexpected output."""
         for command in check.commands:
-            if not self._log(command).exists():
+            if not self._log(check, command).exists():
                 print(f"{check.name}: {command}", flush=True)
-                self._run(command)
+                self._run(check, command)
             self._read(check, command)
 
-    def _log(self, command: str) -> Path:
+    def _log(self, check: Check, command: str) -> Path:
         name = re.sub(r"[^\w=]+", "-", command).strip("-")
-        return self.directory / f"{name}.log"
+        return self.directory / self.hash(check.uses) / f"{name}.log"
 
     def _read(self, check: Check, command: str) -> str:
-        log = self._log(command)
+        log = self._log(check, command)
         output = log.read_text(encoding="utf-8", errors="replace")
 
         # A sum over all commands would hide one that printed no figures.
@@ -83,18 +89,22 @@ class Results:
             raise EvidenceError(f"cannot parse {log}: {error}; correct the parser or delete the file") from error
         return output
 
-    def _run(self, command: str) -> None:
-        log = self._log(command)
+    def _run(self, check: Check, command: str) -> None:
+        log = self._log(check, command)
         running = log.with_suffix(f".{os.getpid()}.running")
         environment = {name: value for name, value in os.environ.items() if INHERITED_VARIABLES.fullmatch(name)}
 
-        self.directory.mkdir(parents=True, exist_ok=True)
+        self._require_same_inputs(check)
+        log.parent.mkdir(parents=True, exist_ok=True)
         with running.open("wb") as output:
             status = subprocess.call(shlex.split(command), cwd=self.root, env=environment, stdout=output, stderr=output)
 
-        if hash_code(self.root) != self.code_hash:
-            raise CodeChangedError(f"the code changed during `{command}`; see `git status`, and start again")
+        self._require_same_inputs(check)
         if status != 0:
             failed = running.replace(log.with_suffix(".failed"))
             raise EvidenceError(f"`{command}` exited with status {status}; see {failed}")
         running.replace(log)
+
+    def _require_same_inputs(self, check: Check) -> None:
+        if hash_inputs(hash_files(self.root), check.uses) != self.hash(check.uses):
+            raise CodeChangedError(f"the inputs of {check.name} changed; see `git status`, and start again")

@@ -7,6 +7,10 @@ from functools import partial
 from .model import Check, Row, Table
 from .parsing import figures, totals
 
+USES = ("tests/sim", "tests/support/fake_redis", "tests/support/oracle")
+SWEEP_USES = (*USES, "tests/sim/sweep")
+
+#: docs/evidence.md states the number of runs.
 SEEDS = 500
 #: Fewer seeds would disable the simulation's coverage assertions (`MIN_RUNS_FOR_COVERAGE`).
 CHUNK_SEEDS = 50
@@ -17,9 +21,12 @@ CHUNK_RUNS = 2 * CHUNK_SEEDS
 SEVERE_FAULT_DIVISOR = 10
 VARIANT_DIVISOR = 4
 
-COLUMNS = ("Runs", "Leases", "Overlaps", "Stale writes rejected", "Stale writes accepted")
+FAULTS = Table("faults", ("Fault", "Leases", "Overlaps", "Stale writes rejected", "Accepted"))
+SWEEP = Table("sweep", ("Set", "Cases", "Violations"))
+MUTANTS = Table("mutants", ("Detected", "Enabled"))
+
 SUMMARY = (
-    rf"\b({CHUNK_RUNS}) runs, \d+ with ten grants or more; (\d+) leases, (\d+) overlaps; "
+    rf"\b{CHUNK_RUNS} runs, \d+ with ten grants or more; (\d+) leases, (\d+) overlaps; "
     r"\d+ writes, (\d+) stale ones refused, (\d+) taken"
 )
 
@@ -52,33 +59,32 @@ SWEEPS = (
 )
 
 
-def tables(first_seed: int) -> list[Table]:
+def checks(first_seed: int) -> list[Check]:
     seeds = range(first_seed, first_seed + SEEDS)
+
+    def random_check(name: str, test: str, divisor: int, rows: Sequence[Row]) -> Check:
+        return Check(name, _chunks(test, seeds, divisor), rows, USES, f"seeds {seeds[0]} to {seeds[-1]}")
+
     summary = partial(totals, SUMMARY)
-    severe_rows = [Row([fault.capitalize()], partial(_severe_fault, fault)) for fault in SEVERE_FAULTS]
+    severe_rows = [Row(FAULTS, [fault.capitalize()], partial(_severe_fault, fault)) for fault in SEVERE_FAULTS]
     faults = [
-        Check("baseline", _chunks("under_baseline_faults", seeds, 1), [Row(["Baseline faults only"], summary)]),
-        Check("severe", _chunks("against_severe_faults", seeds, SEVERE_FAULT_DIVISOR), severe_rows),
+        random_check("baseline", "under_baseline_faults", 1, [Row(FAULTS, ["Baseline faults only"], summary)]),
+        random_check("severe", "against_severe_faults", SEVERE_FAULT_DIVISOR, severe_rows),
     ]
     variants = [
-        Check(name, _chunks(test, seeds, VARIANT_DIVISOR), [Row([label], summary)]) for name, test, label in VARIANTS
+        random_check(name, test, VARIANT_DIVISOR, [Row(FAULTS, [label], summary)]) for name, test, label in VARIANTS
     ]
 
     # A sweep has no chunks, because only a whole one checks the share of successful responses.
     cases = partial(figures, r"sweep: ([1-9]\d*) cases, (?:.*, )?(0) failed")
-    sweeps = [Check(name, [_command(test, "SWEEP=all")], [Row([label], cases)]) for name, test, label in SWEEPS]
-    mutants = Check("mutants", ["make mutants"], [Row([], partial(figures, r"\b(\d+)/(\1) caught"))])
-
-    variants_note = (
-        "It shows the other variants of the simulation, with the same seeds. "
-        "An overlap fails a run unless the guarantees allow it, as after a data loss under `resume`."
-    )
-    return [
-        Table("faults", ["Fault", *COLUMNS], faults, f"The seeds are {seeds[0]} to {seeds[-1]}."),
-        Table("variants", ["Variant", *COLUMNS], variants, variants_note),
-        Table("sweep", ["Set", "Cases", "Violations"], sweeps),
-        Table("mutants", ["Bugs detected", "Bugs enabled"], [mutants]),
+    sweeps = [
+        Check(name, [_command(test, "SWEEP=all")], [Row(SWEEP, [label], cases)], SWEEP_USES)
+        for name, test, label in SWEEPS
     ]
+
+    caught = Row(MUTANTS, [], partial(figures, r"\b(\d+)/(\1) caught"))
+    mutants = Check("mutants", ["make mutants"], [caught], (*SWEEP_USES, "tests/sim/mutants"))
+    return [*faults, *variants, *sweeps, mutants]
 
 
 def _command(test: str, variables: str) -> str:
@@ -90,8 +96,8 @@ def _chunks(test: str, seeds: Sequence[int], divisor: int) -> list[str]:
 
 
 def _severe_fault(fault: str, output: str) -> list[str]:
-    pattern = rf"\| {re.escape(fault)} \| ({CHUNK_RUNS}) \|" + r" (\d+) \|" * 5
-    runs, overlapping_runs, leases, overlaps, rejected, accepted = totals(pattern, output)
+    pattern = rf"\| {re.escape(fault)} \| {CHUNK_RUNS} \|" + r" (\d+) \|" * 5
+    overlapping_runs, leases, overlaps, rejected, accepted = totals(pattern, output)
     if overlaps != "0":
-        overlaps += f", in {overlapping_runs} of the runs"
-    return [runs, leases, overlaps, rejected, accepted]
+        overlaps += f" in {overlapping_runs} runs"
+    return [leases, overlaps, rejected, accepted]

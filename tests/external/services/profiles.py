@@ -1,4 +1,4 @@
-"""The ways in which each service differs from Redis. `docs/evidence.md` lists the sources."""
+"""The ways in which each service differs from Redis. `README.md` lists the sources."""
 
 from dataclasses import dataclass, field, replace
 
