@@ -3,17 +3,8 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::process::Command;
-use std::sync::LazyLock;
 
-static LIBRARY: LazyLock<String> = LazyLock::new(|| super::preload::compile("clock"));
-
-/// Keeps steps of the host's wall clock from reaching `server`. Has no effect outside Linux.
-pub(super) fn isolate_from_host(server: &mut Command) {
-    if cfg!(target_os = "linux") {
-        server.env("LD_PRELOAD", &*LIBRARY);
-    }
-}
+use super::preload::REDIS_LIBRARIES;
 
 /// Handle to one server's wall clock. The library built from `clock.c` reads the clock offset from
 /// a memory-mapped file that this type writes.
@@ -40,7 +31,7 @@ impl FakeWallClock {
     /// Returns the environment variables that make a server use this clock.
     pub fn environment(&self) -> Vec<(String, String)> {
         vec![
-            ("LD_PRELOAD".to_owned(), LIBRARY.clone()),
+            ("LD_PRELOAD".to_owned(), REDIS_LIBRARIES.clone()),
             ("CLOCK_OFFSET_FILE".to_owned(), self.path.to_str().unwrap().to_owned()),
         ]
     }

@@ -1,6 +1,6 @@
 //! Starts what the README starts: Redis servers, `redlockd bootstrap` and `redlockd serve`.
 
-use super::{Cluster, DURABLE, PATIENT, Proxy, Redis, node_names};
+use super::{Cluster, DURABLE, PATIENT, Proxy, Redis, node_names, slow_node};
 
 /// A bootstrapped cluster and its first proxy.
 ///
@@ -19,18 +19,22 @@ impl Deployment {
     /// Uses these running servers as the nodes of a new deployment.
     pub fn on(nodes: Vec<Redis>) -> DeploymentBuilder {
         let proxy_builder = Proxy::builder().urls(&Vec::from_iter(nodes.iter().map(Redis::url)));
-        DeploymentBuilder(Cluster { nodes, counter_server: None, proxy_builder })
+        let cluster = Cluster { nodes, counter_server: None, proxy_builder };
+        DeploymentBuilder { cluster, allows_slow_node: true }
     }
 }
 
 /// The settings that `redlockd bootstrap` and all proxies of a deployment share.
 #[must_use]
-pub struct DeploymentBuilder(Cluster);
+pub struct DeploymentBuilder {
+    cluster: Cluster,
+    allows_slow_node: bool,
+}
 
 impl DeploymentBuilder {
     /// Adds flags. A flag replaces an earlier one with the same name.
     pub fn flags(mut self, flags: &[&str]) -> Self {
-        self.0.proxy_builder = self.0.proxy_builder.flags(flags);
+        self.cluster.proxy_builder = self.cluster.proxy_builder.flags(flags);
         self
     }
 
@@ -39,36 +43,49 @@ impl DeploymentBuilder {
         self.flags(&PATIENT)
     }
 
+    /// Ignores `SLOW_NODE_SEED`, for a test that controls or measures the nodes' timing.
+    pub fn without_slow_node(self) -> Self {
+        Self { allows_slow_node: false, ..self }
+    }
+
     /// Names the nodes `n1`, `n2` and so on, so that a proxy can reach them at other addresses,
     /// such as those of fault gates.
     pub fn named_nodes(self) -> Self {
-        let names = node_names(self.0.nodes.len());
+        let names = node_names(self.cluster.nodes.len());
         self.flags(&["--nodes-names", &names])
     }
 
     /// Starts a persistent counter server, which issues the fencing tokens instead of the nodes.
     pub fn counter_server(mut self) -> Self {
         let server = Redis::start(&DURABLE);
-        self.0.proxy_builder = self.0.proxy_builder.counter_url(&server.url());
-        self.0.counter_server = Some(server);
+        self.cluster.proxy_builder = self.cluster.proxy_builder.counter_url(&server.url());
+        self.cluster.counter_server = Some(server);
         self
     }
 
     /// Bootstraps the nodes, starts one proxy, and waits until every node can vote.
     pub async fn start(self) -> Deployment {
-        let cluster = self.bootstrap().await;
-        let proxy = cluster.proxy().start().await;
-        Deployment { proxy, cluster }
+        self.cluster.proxy_builder.bootstrap().await;
+        let proxy = self.cluster.proxy().start().await;
+        Deployment { proxy, cluster: self.finish() }
     }
 
     /// Bootstraps the nodes, and starts no proxy.
     pub async fn bootstrap(self) -> Cluster {
-        self.0.proxy_builder.bootstrap().await;
-        self.0
+        self.cluster.proxy_builder.bootstrap().await;
+        self.finish()
     }
 
     /// Leaves the nodes empty, and starts no proxy.
     pub fn without_bootstrap(self) -> Cluster {
-        self.0
+        self.finish()
+    }
+
+    /// Selects the slow node. This comes last, because the setup makes dozens of round trips.
+    fn finish(self) -> Cluster {
+        if self.allows_slow_node {
+            slow_node::select(&Vec::from_iter(self.cluster.nodes.iter().map(Redis::directory)));
+        }
+        self.cluster
     }
 }

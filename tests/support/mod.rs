@@ -27,6 +27,7 @@ pub mod recorder;
 mod redis;
 mod redis_cli;
 pub mod resolver;
+pub mod slow_node;
 pub mod toolchains;
 mod wait;
 

@@ -2,6 +2,11 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
+
+/// The value of `LD_PRELOAD` for a Redis server. Only the test can then step its clock or slow it.
+pub(super) static REDIS_LIBRARIES: LazyLock<String> =
+    LazyLock::new(|| ["clock", "slow_node"].map(compile).join(":"));
 
 /// Compiles `NAME.c` from this directory and returns the path of the library. Call this once per
 /// name and test process.

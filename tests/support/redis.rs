@@ -8,7 +8,8 @@ use nix::sys::signal::Signal;
 
 use super::platform::{redis_cli_command, redis_server_program};
 use super::ports::MAX_START_ATTEMPTS;
-use super::{Process, TEST_TIMEOUT, clock, free_port, node_names, redis_cli};
+use super::preload::REDIS_LIBRARIES;
+use super::{Process, TEST_TIMEOUT, free_port, node_names, redis_cli, slow_node};
 
 /// Redis options that fsync every write before replying, as used for the designated counter.
 pub const DURABLE: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
@@ -188,12 +189,14 @@ impl Redis {
 
     /// Returns how many `SET` commands the server has run on lock keys since the first call.
     ///
-    /// The command statistics would include the proxy's own keys, so this uses the slow log.
+    /// The command statistics would include the proxy's own keys, so this uses the slow log. It
+    /// omits the proxy's periodic test writes, whose reserved names also have the key prefix.
     pub fn lock_set_count(&self) -> u64 {
         self.cli(&["CONFIG", "SET", "slowlog-max-len", "1000000"]);
         self.cli(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
         let log = self.cli(&["SLOWLOG", "GET", "1000000"]);
-        log.matches("\nSET\nlock:").count() as u64
+        log.split("\nSET\nlock:").skip(1).filter(|name| !name.starts_with("redlockd:")).count()
+            as u64
     }
 
     /// Returns how often the server has run `command` (in lower case) since it started, including
@@ -257,6 +260,9 @@ impl Redis {
         self.process.kill();
         for entry in std::fs::read_dir(self.directory.path()).unwrap() {
             let path = entry.unwrap().path();
+            if path.ends_with(slow_node::MARKER) {
+                continue;
+            }
             if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }
                 .unwrap();
         }
@@ -272,7 +278,9 @@ fn launch(
     environment: &[(String, String)],
 ) -> Process {
     let mut command = Command::new(program);
-    clock::isolate_from_host(&mut command);
+    if cfg!(target_os = "linux") {
+        command.env("LD_PRELOAD", &*REDIS_LIBRARIES);
+    }
     command.envs(environment.iter().map(|(name, value)| (name, value)));
     command
         .args([

@@ -1,6 +1,7 @@
 //! Starts a Redis Cluster with proxies, and reads the keys of its slots.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use redlockd::dev::redis_cluster::RedisCluster;
@@ -17,14 +18,22 @@ pub const SLOTS: [u16; 3] = DEFAULT_SLOTS;
 
 /// The server program under test.
 pub fn server_program() -> PathBuf {
-    std::env::var_os("TOPOLOGY_SERVER").map_or(redis_server_program().into(), PathBuf::from)
+    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
+        let selected = std::env::var_os("TOPOLOGY_SERVER");
+        slow_node::wrap(selected.map_or(redis_server_program().into(), PathBuf::from))
+    });
+    PROGRAM.clone()
 }
 
 /// Starts a cluster. With four shards, the default slots are on the members 1, 2 and 3.
 pub fn start_cluster(shards: usize, replicas: usize) -> RedisCluster {
     // A stalled machine must not cause a failover.
     let options = |_| ["--cluster-node-timeout", "15000"].map(str::to_owned).into();
-    RedisCluster::start(Some(&server_program()), shards, replicas, options).unwrap()
+    let cluster = RedisCluster::start(Some(&server_program()), shards, replicas, options).unwrap();
+
+    let directory = |member| cluster.command(member, &["CONFIG", "GET", "dir"]).unwrap().remove(1);
+    slow_node::select(&Vec::from_iter((0..shards).map(directory)));
+    cluster
 }
 
 /// Returns a builder for a proxy with the [`PATIENT`] timeouts, whose nodes are at `url`.

@@ -166,6 +166,7 @@ async fn certificates_reload_under_load_and_invalid_ones_are_ignored() {
             while !stop.load(Ordering::Relaxed) {
                 let client = Client::builder([url.clone()])
                     .ca_file(&both)
+                    .open_timeout(TEST_TIMEOUT)
                     .connect()
                     .await
                     .expect("every connection succeeds");

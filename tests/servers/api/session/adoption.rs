@@ -125,6 +125,9 @@ async fn adopted_lease_keeps_its_token_and_the_old_session_cannot_release_it() {
     contended(&mut client, request_for("a")).await;
     assert!(is_held(&mut client, &adopted.lock_id).await);
     assert!(!is_held(&mut client, &held.lock_id).await);
+    for proxy in &proxies {
+        proxy.idle().await;
+    }
     assert!(cluster.nodes.iter().all(|node| node.keys().len() == 1));
 
     new.renewed(adopted.lease).await;
@@ -208,5 +211,8 @@ async fn partial_adoption_can_be_retried_only_with_a_higher_attempt() {
         "an attempt number is valid only once"
     );
     assert!(is_held(&mut proxies[0].client().await, &adopted.lock_id).await);
+    for proxy in &proxies {
+        proxy.idle().await;
+    }
     assert_eq!(cluster.keys_on(&[0, 1, 2, 3, 4]).len(), 5);
 }

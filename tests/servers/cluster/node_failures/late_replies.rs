@@ -299,3 +299,17 @@ async fn nodes_stopped_between_set_and_reply_are_cleaned_up() {
         assert_clean_and_healthy(&cluster, &proxy).await;
     }
 }
+
+/// If the kit's library had no effect, a run with `SLOW_NODE_SEED` would prove nothing.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn a_slow_node_delays_requests_even_after_losing_its_data() {
+    let mut node = Redis::start(&[]);
+    slow_node::slow_down(node.directory());
+    node.restart_empty();
+
+    let started = std::time::Instant::now();
+    node.cli(&["-r", "11", "PING"]);
+
+    assert!(started.elapsed() >= std::time::Duration::from_millis(200), "ten delays are missing");
+}

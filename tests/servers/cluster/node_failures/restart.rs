@@ -154,7 +154,10 @@ async fn only_releases_are_resent_after_a_reconnect() {
             sets + 2,
             "the plug's and the sentinel's in round {round}"
         );
-        assert_eq!(cluster.nodes[1].keys().len(), 5);
+        until("all leases on node 1", || async {
+            (cluster.nodes[1].keys().len() == 5).then_some(())
+        })
+        .await;
 
         leases.push(sentinel);
         for lease in leases {
