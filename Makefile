@@ -14,14 +14,14 @@ run:
 	$(CARGO_BUILD) $(QUICK_FEATURES) --bin redlockd
 	$(TARGET)/debug/redlockd dev $(ARGS)
 
-## test: Run the tests to pass before a commit; installs only Redis, curl and ps
+## test: Run the quick tests to pass before a commit; installs only Redis, curl and ps
 # tests/suites.mk selects the test binaries.
 test:
 	@tools/need curl=curl ps=procps $(REDIS_OR_VALKEY)
 	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM) --no-run
-	@$(RAISE_FILE_LIMIT); tools/run-suites $(SUITE) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM) \;
+	@$(RAISE_FILE_LIMIT); tools/run-suites $(call quick_suites,$(QUICK_FEATURES)) $(if $(QUICK_SIM),$(QUICK_SIM_SUITE))
 
-## test-all: Also run the slow tests and those of all clients, with an optimized build
+## test-all: Run all tests except the long checks, with an optimized build
 test-all: test-tools test-alerts test-rust test-generated test-clients test-sim
 
 ## lint: Run rustfmt, clippy, rustdoc and the linters for Lua, Python and shell

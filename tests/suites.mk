@@ -1,6 +1,6 @@
 # Parts of `make test-all`
 
-# The test binaries of `make test`, apart from the simulation. Only `make test-all` builds the others.
+# The test binaries that `make test` builds, apart from the simulation. Only `make test-all` builds the others.
 QUICK_BINARIES := --lib --test paused --test servers
 OTHER_BINARIES := --bins --test api --test clients --test load --test topologies
 # The sample of the simulation in `make test`. CI omits it, and runs `make test-sim`.
@@ -11,14 +11,25 @@ RAISE_FILE_LIMIT := [ $$(ulimit -Sn) != 256 ] || ulimit -Sn 4096
 
 # The start of a command for tools/run-suites.
 SUITE = $(CARGO_TEST) --no-fail-fast
+# Repeats the variable in a command, so that the report of a failure has it.
+SLOW_NODE = $(if $(SLOW_NODE_SEED),SLOW_NODE_SEED=$(SLOW_NODE_SEED))
+
+# The commands of `make test`, apart from the simulation. $(1) has further options of Cargo.
+quick_suites = \
+  $(SUITE) $(1) --lib --test paused \; \
+  $(SLOW_NODE) tools/run-listed only tests/quick-servers.txt $(SUITE) $(1) --test servers \;
+QUICK_SIM_SUITE = tools/run-listed only tests/quick-sim.txt $(SUITE) $(QUICK_FEATURES) $(QUICK_SIM) \;
 
 # Each fault run has several proxies under load, so fewer of them run at once.
 # TEST_PORTABLE_PLATFORM repeats the tests of `run` and `dev` with the process supervision of macOS.
+# The tests of the clients control the timing themselves, so they get no slow node.
 SLOW_SUITES = \
-  tools/run-ignored slow $(SUITE) $(QUICK_BINARIES) $(OTHER_BINARIES) \; \
-  RUST_TEST_THREADS=3 tools/run-ignored 'slow fault run' $(SUITE) --test servers \; \
-  TEST_PORTABLE_PLATFORM=1 $(SUITE) --test servers -- cli::run:: cli::terminal:: cli::dev:: cli::failures:: \; \
-  $(SUITE) $(OTHER_BINARIES) \; \
+  $(SLOW_NODE) RUST_TEST_THREADS=$(WAITING_TEST_THREADS) tools/run-listed except tests/quick-servers.txt $(SUITE) --test servers \; \
+  $(SLOW_NODE) tools/run-ignored slow $(SUITE) $(QUICK_BINARIES) $(OTHER_BINARIES) \; \
+  $(SLOW_NODE) RUST_TEST_THREADS=3 tools/run-ignored 'slow fault run' $(SUITE) --test servers \; \
+  $(SLOW_NODE) TEST_PORTABLE_PLATFORM=1 $(SUITE) --test servers -- cli::run:: cli::terminal:: cli::dev:: cli::failures:: \; \
+  SLOW_NODE_SEED= $(SUITE) --test clients \; \
+  $(SLOW_NODE) $(SUITE) --bins --test api --test load --test topologies \; \
   $(SUITE) --doc \;
 
 test test-rust test-slow: export RUST_TEST_THREADS = $(TEST_THREADS)
@@ -29,7 +40,7 @@ test-build:
 
 ## test-rust: Run the Rust tests of `make test-all`, except the simulation
 test-rust: test-programs test-build
-	@tools/run-suites $(SUITE) $(QUICK_BINARIES) \; $(SLOW_SUITES)
+	@tools/run-suites $(call quick_suites) $(SLOW_SUITES)
 
 ## test-slow: Run the part of test-rust that `make test` omits
 test-slow: test-programs test-build

@@ -5,8 +5,9 @@ PYTHON ?= python3
 ARGS ?=
 DURATION ?= 30m
 # More threads than cores, because most tests spend their time waiting for servers.
-# `make test` has none of those that keep the processor busy.
-TEST_THREADS ?= $(if $(filter test,$@),8,6)
+TEST_THREADS ?= $(if $(filter test,$@),$(WAITING_TEST_THREADS),6)
+# For the suites without the slow tests, which keep the processor busy.
+WAITING_TEST_THREADS ?= 10
 
 # The option is part of SHELL, because make 3.81 ignores .SHELLFLAGS.
 SHELL := /bin/bash -o pipefail

@@ -11,11 +11,14 @@ NEWER_SYNTAX = re.compile(
     r"|^(undefine |define \S+ *[:+?]?=|\w+ *(!|::+)=|\S.*(&:|: private ))"
 )
 
+# Answers `--list` with a test for each line of the lists of `make test`.
+LIST_TESTS = """case "$*" in *--list) sed 's/$/: test/' tests/quick-*.txt ;; esac"""
+
 
 class Makefile(MachineTest):
     def setUp(self) -> None:
         super().setUp()
-        self.add_program("cargo")
+        self.add_program("cargo", LIST_TESTS)
         self.add_program("curl")
         self.add_program("ps")
 
@@ -40,15 +43,24 @@ class Makefile(MachineTest):
 
     def test_test_accepts_valkey(self) -> None:
         self.add_program("valkey-server")
-        self.add_recorder("cargo")
+        self.add_recorder("cargo", LIST_TESTS)
 
         self.execute("make", "test")
 
-        self.assertIn("--test servers --test sim", self.calls()[-1])
+        runs = [call for call in self.calls() if "--no-fail-fast" in call and "--list" not in call]
+        self.assertEqual([re.findall(r"--test (\w+)", run) for run in runs], [["paused"], ["servers"], ["sim"]])
+
+    def test_a_failure_names_the_seed_of_the_slow_node(self) -> None:
+        self.add_program("redis-server")
+        self.add_program("cargo", f'{LIST_TESTS}\ncase "$*" in *cli::*) exit 101 ;; esac')
+
+        output = self.execute("make", "test", "SLOW_NODE_SEED=7", status=2)
+
+        self.assertIn("exit status 101: SLOW_NODE_SEED=7 ", output)
 
     def test_test_raises_only_a_low_limit_on_open_files(self) -> None:
         self.add_program("redis-server")
-        self.add_program("cargo", "ulimit -Sn")
+        self.add_program("cargo", f"{LIST_TESTS}\nulimit -Sn")
 
         for before, after in [("256", "4096"), ("2000", "2000")]:
             output = self.execute("/bin/sh", "-c", f"ulimit -Sn {before}; make test")
@@ -82,6 +94,11 @@ class Makefile(MachineTest):
 
         self.assertTrue(commands)
         self.assertEqual(commands, self.cargo_tests("test-rust"))
+
+    def test_test_slow_runs_the_tests_on_real_servers_that_test_omits(self) -> None:
+        for target, mode in [("test", "only"), ("test-slow", "except")]:
+            pattern = rf"run-listed {mode} tests/quick-servers.txt [^;]* --test servers \\;"
+            self.assertRegex(self.execute("make", "-n", target), pattern)
 
     def test_every_target_in_the_help_is_phony(self) -> None:
         listed = re.findall(r"^  (\S+)", self.execute("make", "help-all"), re.MULTILINE)

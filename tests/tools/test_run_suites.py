@@ -12,7 +12,9 @@ PASSING_BINARY = "echo 'test result: ok. 10 passed; 0 failed; 2 ignored; 0 measu
 CARGO = rf"""
 case "$*" in
   build* | *--no-run) exit ;;
-  *--list) echo 'load: test'; exit ;;
+  *'--ignored --list') echo 'load: test'; exit ;;
+  *'--list --ignored') exit ;;
+  *--list) sed 's/$/: test/' tests/quick-*.txt; exit ;;
   *'-- --exact'*) printf 'test load ... ignored, %s\n' slow 'slow fault run'; exit ;;
 esac
 printf '%s\n' 'test watch ... FAILED' "thread 'watch' panicked at a.rs:1:" 'got a gap' ''
@@ -28,7 +30,7 @@ class RunSuites(MachineTest):
         for name in ["curl", "ps", "redis-server"]:
             self.add_program(name)
 
-        for target, commands in [("test", 1), ("test-slow", 5), ("test-rust", 6)]:
+        for target, commands in [("test", 3), ("test-slow", 7), ("test-rust", 9)]:
             with self.subTest(target):
                 output = self.execute("make", "--old-file=test-programs", target, status=2)
 

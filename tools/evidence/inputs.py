@@ -61,6 +61,8 @@ EXCLUDED = (
     "clippy.toml",
     "deny.toml",
     "rustfmt.toml",
+    "tests/quick-servers.txt",
+    "tests/quick-sim.txt",
     "tests/ruff.toml",
     "tests/suites.mk",
     "tools/cross-check",
@@ -69,6 +71,7 @@ EXCLUDED = (
     "tools/record_api",
     "tools/ruff.toml",
     "tools/run-ignored",
+    "tools/run-listed",
     "tools/run-suites",
     # Tests
     "bench/tests",
