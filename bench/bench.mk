@@ -56,9 +56,5 @@ micro micro-renew:
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd-micro
 	$(BUILT)/redlockd-micro $(if $(filter micro,$@),check,renew)
 
-## micro-bench: Time the engine, codec, batching and wait queues without servers
-micro-bench:
-	$(CARGO) bench --locked --package redlockd-micro --features timings -- $(ARGS)
-
 .PHONY: bench-build bench bench-long bench-clients bench-chart compare stream contended micro
-.PHONY: micro-renew micro-bench
+.PHONY: micro-renew

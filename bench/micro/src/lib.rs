@@ -1,7 +1,5 @@
 //! Support code for measuring the CPU cost of redlockd's components without any servers.
 //!
-//! The Criterion benchmarks in `benches/micro` and the instruction counter both use this library.
-//!
 //! - [`memory_node`] and [`mod@env`] provide in-memory nodes, a fixed clock and fixed randomness.
 //! - [`memory_cluster`] runs a coordinator on those nodes.
 //! - [`samples`] provides sample batches and their Redis replies.

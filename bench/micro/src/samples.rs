@@ -1,4 +1,4 @@
-//! Sample batches of node operations and matching Redis replies for the codec benchmarks.
+//! Sample batches of node operations and matching Redis replies for the codec workload.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -16,8 +16,8 @@ use crate::support::certificates::Certificates;
 use crate::support::*;
 
 mod audit;
+mod handshakes;
 mod limits;
-mod overhead;
 pub mod permissions;
 mod revoke;
 mod rotation;
