@@ -3,12 +3,10 @@
 
 use std::process::ExitCode;
 
+use clap::FromArgMatches;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{FromArgMatches, Subcommand};
 use redlock_types::text;
-use redlockd::commands::args::{
-    AddedCommand, AddedServerCommand, Cli, Command, command_line, ignore_empty_variables,
-};
+use redlockd::commands::args::{CommandLine, command_line, ignore_empty_variables};
 use redlockd::commands::{self, USAGE};
 use redlockd_cli::CliError;
 use redlockd_cli::output;
@@ -30,46 +28,54 @@ fn main() -> ExitCode {
 fn parse_and_run() -> Result<ExitCode, clap::Error> {
     let parser = ignore_empty_variables(command_line()).long_version(LONG_VERSION);
     let matches = parser.try_get_matches().map_err(suggest_nodes_command)?;
-
-    let code = match matches.subcommand_name() {
-        Some(name) if AddedServerCommand::has_subcommand(name) => {
-            AddedServerCommand::from_arg_matches(&matches)?.run()
-        }
-        Some(name) if AddedCommand::has_subcommand(name) => {
-            run_client_command(AddedCommand::from_arg_matches(&matches)?.run())
-        }
-        _ => run(Cli::from_arg_matches(&matches)?.command),
-    };
-    Ok(code)
+    Ok(run(CommandLine::from_arg_matches(&matches)?))
 }
 
-fn run(command: Command) -> ExitCode {
+/// Runs a command. The groups are those of `--help`.
+#[deny(clippy::wildcard_enum_match_arm, reason = "a new command needs its own arm")]
+fn run(command: CommandLine) -> ExitCode {
     match command {
-        Command::Serve(args) => commands::serve::run(args),
-        Command::Dev(args) => commands::dev::run(&args),
-        Command::Check(args) => commands::check::run(&args),
-        Command::Bootstrap(args) => commands::bootstrap::run(&args),
-        // This must run on the main thread: the command is killed when the thread that started it
-        // exits.
-        Command::Run(args) => run_client_command(redlockd_cli::run::run(args)),
-        Command::RunChild(args) => ExitCode::from(redlockd_cli::run::run_child(&args).0),
-        Command::Acquire(args) => run_client_command(redlockd_cli::acquire::run(args)),
-        Command::Release(args) => run_client_command(redlockd_cli::release::run(args)),
-        Command::Renew(args) => run_client_command(redlockd_cli::renew::run(args)),
-        Command::Get(args) => run_client_command(redlockd_cli::get::run(args)),
-        Command::List(args) => run_client_command(redlockd_cli::list::run(args)),
-        Command::Watch(args) => run_client_command(redlockd_cli::watch::run(args)),
-        Command::History(args) => run_client_command(redlockd_cli::history::run(args)),
-        Command::Revoke(args) => run_client_command(redlockd_cli::revoke::run(args)),
-        Command::Top(args) => run_client_command(redlockd_cli::top::run(args)),
-        Command::Nodes(args) => run_client_command(redlockd_cli::nodes::run(args)),
-        Command::Groups(args) => run_client_command(redlockd_cli::groups::run(args)),
-        Command::Waits(args) => run_client_command(redlockd_cli::waits::run(args)),
-        Command::WhoAmI(args) => run_client_command(redlockd_cli::whoami::run(args)),
-        Command::Can(args) => commands::access::can(&args),
-        Command::Token(args) => commands::access::token(&args),
-        Command::Completions(args) => commands::man_and_completions::completions(&args),
-        Command::Man(args) => commands::man_and_completions::man(&args),
+        // Run a proxy
+        CommandLine::Serve(args) => commands::serve::run(args),
+        CommandLine::Dev(args) => commands::dev::run(&args),
+        CommandLine::Check(args) => commands::check::run(&args),
+        CommandLine::Bootstrap(args) => commands::bootstrap::run(&args),
+        CommandLine::Reassign(args) => commands::reassign::run(&args),
+
+        // Use locks
+        CommandLine::Run(args) => run_client_command(redlockd_cli::run::run(args)),
+        CommandLine::RunChild(args) => ExitCode::from(redlockd_cli::run::run_child(&args).0),
+        CommandLine::Acquire(args) => run_client_command(redlockd_cli::acquire::run(args)),
+        CommandLine::Renew(args) => run_client_command(redlockd_cli::renew::run(args)),
+        CommandLine::Release(args) => run_client_command(redlockd_cli::release::run(args)),
+        CommandLine::Hold(args) => run_client_command(redlockd_cli::hold::run(args)),
+        CommandLine::Unhold(args) => run_client_command(redlockd_cli::unhold::run(args)),
+
+        // Inspect locks
+        CommandLine::Get(args) => run_client_command(redlockd_cli::get::run(args)),
+        CommandLine::List(args) => run_client_command(redlockd_cli::list::run(args)),
+        CommandLine::Waits(args) => run_client_command(redlockd_cli::waits::run(args)),
+        CommandLine::Watch(args) => run_client_command(redlockd_cli::watch::run(args)),
+        CommandLine::History(args) => run_client_command(redlockd_cli::history::run(args)),
+        CommandLine::Top(args) => run_client_command(redlockd_cli::top::run(args)),
+        CommandLine::Job(args) => run_client_command(redlockd_cli::job::run(args)),
+
+        // Operate a cluster
+        CommandLine::Nodes(args) => run_client_command(redlockd_cli::nodes::run(args)),
+        CommandLine::Limits(args) => run_client_command(redlockd_cli::settings::limits(args)),
+        CommandLine::Groups(args) => run_client_command(redlockd_cli::groups::run(args)),
+        CommandLine::Revoke(args) => run_client_command(redlockd_cli::revoke::run(args)),
+
+        // Manage access
+        CommandLine::WhoAmI(args) => run_client_command(redlockd_cli::whoami::run(args)),
+        CommandLine::Can(args) => commands::access::can(&args),
+        CommandLine::Token(args) => commands::access::token(&args),
+
+        // Set up your shell
+        CommandLine::Completions(args) => commands::man_and_completions::completions(&args),
+        CommandLine::Man(args) => commands::man_and_completions::man(&args),
+
+        _ => unreachable!("every command has an arm"),
     }
 }
 
@@ -104,6 +110,10 @@ fn report_parse_error(error: &clap::Error) -> ExitCode {
     ExitCode::from(if is_help_or_version { 0 } else { USAGE })
 }
 
+/// Runs a command that calls a proxy, and prints its error.
+///
+/// It must run on the main thread, because the child of `redlockd run` is killed when the thread
+/// that started it exits.
 fn run_client_command(
     command: impl Future<Output = Result<redlockd_cli::ExitCode, CliError>>,
 ) -> ExitCode {

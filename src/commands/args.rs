@@ -5,13 +5,15 @@ use std::path::PathBuf;
 use clap::builder::PossibleValuesParser;
 use clap::{
     Arg, ArgMatches, Args, Command as ClapCommand, CommandFactory, FromArgMatches, Parser,
-    Subcommand, value_parser,
+    value_parser,
 };
 use clap_complete::Shell;
 use redlockd_engine::admission::permissions::Permission;
 
 use crate::commands::help;
 use crate::commands::preflight::Format;
+#[doc(hidden)]
+pub use crate::compat::command_enums::{AddedCommand, AddedServerCommand, Cli, Command};
 use crate::config::{KEYS, Layers, Origin};
 
 /// A distributed lock service that runs Redlock on independent Redis servers and serves it over
@@ -21,77 +23,11 @@ use crate::config::{KEYS, Layers, Origin};
 /// workers off the same job, but cannot guarantee it. If a double run would cause harm, send the
 /// token with every read and write, and make the protected resource reject any token lower than the
 /// highest it has seen.
+#[doc(hidden)]
 #[derive(Debug, Parser)]
 #[command(name = "redlockd", version, max_term_width = 100)]
-pub struct Cli {
-    /// The subcommand to run.
-    #[command(subcommand)]
-    pub command: Command,
-}
-
-// The subcommands that were added after `Command` was released, because that enum cannot grow. A doc
-// comment here would replace the program's description in the help.
-#[doc(hidden)]
-#[derive(Debug, Subcommand)]
 #[non_exhaustive]
-pub enum AddedCommand {
-    /// Keep a lock unavailable for hours or days, without a running process
-    Hold(redlockd_cli::hold::HoldArgs),
-    /// End a hold early
-    Unhold(redlockd_cli::unhold::UnholdArgs),
-    /// Check whether a scheduled job has run
-    Job(redlockd_cli::job::JobArgs),
-    /// Change the cluster's maximum TTL
-    Limits(redlockd_cli::settings::LimitsArgs),
-}
-
-impl AddedCommand {
-    /// Runs the command against a proxy.
-    pub async fn run(self) -> Result<redlockd_cli::ExitCode, redlockd_cli::CliError> {
-        match self {
-            Self::Hold(args) => redlockd_cli::hold::run(args).await,
-            Self::Unhold(args) => redlockd_cli::unhold::run(args).await,
-            Self::Job(args) => redlockd_cli::job::run(args).await,
-            Self::Limits(args) => redlockd_cli::settings::limits(args).await,
-        }
-    }
-}
-
-// The added subcommands that connect to the Redis servers instead of a proxy.
-#[doc(hidden)]
-#[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum AddedServerCommand {
-    /// Move a Redis server to this cluster, or give a copied cluster its own ID
-    Reassign(ReassignArgs),
-}
-
-/// Returns the whole command line: [`Cli`] with the added subcommands.
-#[doc(hidden)]
-pub fn command_line() -> ClapCommand {
-    let root = AddedCommand::augment_subcommands(Cli::command());
-    let root = AddedServerCommand::augment_subcommands(root);
-    let template = help::template(&root);
-    root.help_template(template)
-}
-
-/// Makes `command` and its subcommands treat empty environment variables as unset.
-///
-/// clap would pass the empty string to the argument's parser, which rejects it for a path.
-#[doc(hidden)]
-pub fn ignore_empty_variables(command: ClapCommand) -> ClapCommand {
-    command
-        .mut_args(|arg| if has_empty_variable(&arg) { arg.env(None) } else { arg })
-        .mut_subcommands(ignore_empty_variables)
-}
-
-fn has_empty_variable(arg: &Arg) -> bool {
-    arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty())
-}
-
-/// The subcommands of `redlockd`.
-#[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum CommandLine {
     /// Run the proxy
     Serve(ServeArgs),
     /// Start local Redis servers and a proxy for development
@@ -140,6 +76,38 @@ pub enum Command {
     /// Internal helper that `redlockd run` uses to start the user's command
     #[command(hide = true)]
     RunChild(redlockd_cli::run::RunChildArgs),
+    /// Keep a lock unavailable for hours or days, without a running process
+    Hold(redlockd_cli::hold::HoldArgs),
+    /// End a hold early
+    Unhold(redlockd_cli::unhold::UnholdArgs),
+    /// Check whether a scheduled job has run
+    Job(redlockd_cli::job::JobArgs),
+    /// Change the cluster's maximum TTL
+    Limits(redlockd_cli::settings::LimitsArgs),
+    /// Move a Redis server to this cluster, or give a copied cluster its own ID
+    Reassign(ReassignArgs),
+}
+
+/// Returns the parser of [`CommandLine`], whose help lists the commands in groups.
+#[doc(hidden)]
+pub fn command_line() -> ClapCommand {
+    let root = CommandLine::command();
+    let template = help::template(&root);
+    root.help_template(template)
+}
+
+/// Makes `command` and its subcommands treat empty environment variables as unset.
+///
+/// clap would pass the empty string to the argument's parser, which rejects it for a path.
+#[doc(hidden)]
+pub fn ignore_empty_variables(command: ClapCommand) -> ClapCommand {
+    command
+        .mut_args(|arg| if has_empty_variable(&arg) { arg.env(None) } else { arg })
+        .mut_subcommands(ignore_empty_variables)
+}
+
+fn has_empty_variable(arg: &Arg) -> bool {
+    arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty())
 }
 
 /// Arguments of `redlockd serve`.

@@ -25,7 +25,7 @@ mod password_files;
 mod platform;
 pub mod preflight;
 mod proxy_process;
-mod reassign;
+pub mod reassign;
 pub mod serve;
 
 /// Exit code for usage and configuration errors, as in `sysexits.h`.

@@ -22,7 +22,7 @@ use redlockd_engine::nodes::node_identity::{
 };
 use redlockd_engine::voting::reply::Reply;
 
-use super::args::{AddedServerCommand, ReassignArgs};
+use super::args::ReassignArgs;
 use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors, runtime};
 use crate::config::ProxyConfig;
 use crate::config::settings::CLUSTER_ID;
@@ -48,14 +48,6 @@ enum ReassignError {
          with the ID that `redlockd nodes` shows"
     )]
     NoClusterId,
-}
-
-impl AddedServerCommand {
-    /// Runs the command.
-    pub fn run(self) -> ExitCode {
-        let Self::Reassign(args) = self;
-        run(&args)
-    }
 }
 
 /// An open connection to the server of one configured node, and what that server stores.
@@ -139,7 +131,8 @@ fn change_not_stored() -> ConnectionError {
 }
 
 /// Runs `redlockd reassign`.
-fn run(args: &ReassignArgs) -> ExitCode {
+/// Runs `redlockd reassign`.
+pub fn run(args: &ReassignArgs) -> ExitCode {
     let layers = args.layers();
     let config = match ProxyConfig::resolve(&layers) {
         Ok(config) => config,

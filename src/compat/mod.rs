@@ -9,6 +9,8 @@
 #[cfg(feature = "server")]
 pub(crate) mod aliases;
 #[cfg(feature = "server")]
+pub(crate) mod command_enums;
+#[cfg(feature = "server")]
 mod config_addresses;
 pub(crate) mod first_release;
 pub(crate) mod legacy_modules;

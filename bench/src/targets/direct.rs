@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use redlockd::api::error::ApiError;
-use redlockd::commands::args::{Cli, Command};
+use redlockd::commands::args::CommandLine;
 use redlockd::config::{ConfigError, ProxyConfig};
 use redlockd::run;
 use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireRequest};
@@ -102,7 +102,7 @@ fn configures_proxy(variable: &str) -> bool {
 /// Resolves `redlockd serve` arguments to a configuration.
 fn config(serve: &[String]) -> Result<ProxyConfig, Error> {
     let words = ["redlockd", "serve"].into_iter().chain(serve.iter().map(String::as_str));
-    let Command::Serve(args) = Cli::try_parse_from(words)?.command else {
+    let CommandLine::Serve(args) = CommandLine::try_parse_from(words)? else {
         return Err(
             "the arguments for target direct did not parse as a `redlockd serve` command".into()
         );
