@@ -6,7 +6,7 @@ use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::recovery::resync_writes::ResyncOp;
 
-use crate::node::{Key, NodeTimestamp, ReleaseNotification};
+use crate::node::operands::{Key, NodeTimestamp, ReleaseNotification};
 
 /// An operation that runs atomically on one Redis node.
 #[derive(Clone, Debug, PartialEq, Eq)]

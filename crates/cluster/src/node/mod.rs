@@ -31,6 +31,7 @@ pub mod address;
 pub mod connect;
 pub mod link;
 pub mod membership;
+pub(crate) mod operands;
 pub mod operation;
 pub mod pipeline;
 pub mod reserved_keys;
@@ -43,9 +44,9 @@ pub use connect::discovered_primary::{DiscoveredPrimary, HashSlotProblem};
 pub use connect::gateway_slot::claimed_slot;
 #[doc(hidden)]
 pub use connect::open_error::OpenError;
+pub use operands::{Key, NodeTimestamp, ReleaseNotification};
 #[doc(hidden)]
 pub use operation::Operation;
-pub use operation::{Key, ReleaseNotification};
 
 #[doc(hidden)]
 pub use crate::compat::node_paths::*;
@@ -319,25 +320,6 @@ pub fn channel_number(prefix: &str, name: &str) -> u8 {
         .bytes()
         .chain(name.bytes())
         .fold(0, |sum: u8, byte| sum.wrapping_mul(31).wrapping_add(byte))
-}
-
-/// A timestamp from a Redis node's wall clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodeTimestamp {
-    /// Microseconds since the Unix epoch.
-    pub micros: u64,
-}
-
-impl NodeTimestamp {
-    /// Adds `ms` milliseconds, saturating on overflow.
-    pub fn plus_millis(self, ms: u64) -> Self {
-        Self { micros: self.micros.saturating_add(ms.saturating_mul(1_000)) }
-    }
-
-    /// Returns the Unix time in milliseconds, rounded down.
-    pub fn as_millis(self) -> u64 {
-        self.micros / 1_000
-    }
 }
 
 /// The replies to one batch of operations, with the node state that was read alongside them.

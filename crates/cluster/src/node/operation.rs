@@ -11,21 +11,12 @@ use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::operations::long_hold::HoldWrite;
 use redlockd_engine::recovery::resync_writes::ResyncOp;
 
-use super::NodeTimestamp;
+use super::operands::NodeTimestamp;
 use super::reserved_keys::{BALLOT_KEY, HOLD_INDEX_KEY, RECORD_KEY, TOMBSTONE_KEY};
 
+pub use super::operands::{Key, ReleaseNotification};
 #[doc(hidden)]
-pub use super::Op;
-
-/// A request to announce a lock release over Redis pub/sub, which wakes waiters at other proxies.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReleaseNotification {
-    /// The ID of the releasing proxy, which lets it ignore its own message.
-    pub sender: Arc<str>,
-}
-
-/// A Redis key. For a lock, this is the key prefix followed by the lock name.
-pub type Key = Arc<str>;
+pub use crate::compat::op::Op;
 
 /// The precondition for copying a long hold to a node.
 pub(crate) enum CopyPrecondition {
