@@ -8,9 +8,10 @@ use redlockd_cluster::coordinator::acquire::request::AcquireError;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::admission::permissions::Permission;
 
+use super::acquire_validation::AcquireValidator;
 use super::error::ApiError;
 use super::handle::{Api, HandlerResult, RequestContext};
-use super::{acquire_options, convert, node_groups};
+use super::{acquire_options, convert};
 use crate::admission::LimitedResource;
 use crate::proto;
 
@@ -58,22 +59,14 @@ impl Api {
         &RequestContext { received, deadline, ref authorizer, ref trace }: &RequestContext,
         queueing: Queueing,
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
-        let caller_info = acquire_options::caller_info(&message, &self.caller_info, authorizer)?;
-        let options =
-            acquire_options::parse(&message, self.max_hold, authorizer, &self.coordinator)?;
-        let mut spec = convert::acquire_request(
-            message,
-            caller_info,
-            &self.coordinator.clamp_ttls(authorizer.ttls(&self.ttls)),
-            received,
-            deadline,
-        )?;
-        spec.options = options;
-
-        authorizer.may_all(Permission::Lock, spec.names())?;
-        if spec.keys.is_some() {
-            node_groups::check_same_group(&self.coordinator, spec.names())?;
-        }
+        let validator = AcquireValidator {
+            groups: &self.coordinator,
+            authorizer,
+            caller_info: &self.caller_info,
+            ttls: &self.ttls,
+            max_hold_for: self.max_hold,
+        };
+        let mut spec = validator.validate_and_authorize(message, None, received, deadline)?;
 
         if queueing == Queueing::Forbidden && !spec.wait.is_zero() {
             // A multi-key request has a queue per key, and a takeover waits for the revoked lease.
@@ -91,10 +84,10 @@ impl Api {
             authorizer.scope_request_id(request_id);
         }
         let ttl = spec.ttl;
+        let options = spec.options;
         let requested = if spec.slots == 1 { Some(spec.name.clone()) } else { None };
 
         let outcome = if spec.caller.takes_over {
-            authorizer.may(Permission::Force, spec.name.as_str())?;
             Box::pin(self.sessions.take_over_lock(spec, authorizer)).await?
         } else {
             self.coordinator.acquire_lock(spec).await

@@ -14,7 +14,6 @@ use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::keyspace::routing_table::{
     PrefixMigrationError, PrefixPlacement, prefix_error,
 };
-use redlockd_engine::lease::LockName;
 use serde_json::json;
 
 use super::error::{ApiError, ErrorCode};
@@ -98,25 +97,6 @@ fn route(prefix: &str, place: &PrefixPlacement) -> proto::Route {
         group: group.to_owned(),
         moves_to: moves_to.to_owned(),
     }
-}
-
-/// Checks that all lock names of a request belong to the same node group, because a quorum cannot
-/// span two groups.
-pub(super) fn check_same_group<'a>(
-    groups: &NodeGroupRouter,
-    names: impl Iterator<Item = &'a LockName>,
-) -> Result<(), ApiError> {
-    let Some((one, other)) = groups.find_split_names(names) else { return Ok(()) };
-    let problem = format!(
-        "all lock names of a request must be in the same node group, but {} and {}",
-        describe_placement(groups, one),
-        describe_placement(groups, other)
-    );
-    Err(invalid_field("more_names", problem).into())
-}
-
-fn describe_placement(groups: &NodeGroupRouter, name: &LockName) -> String {
-    format!("{:?} is in group {}", name.as_str(), groups.group_of(name))
 }
 
 impl Api {

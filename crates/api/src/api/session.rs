@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{Stream, StreamExt as _};
-use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_cluster::coordinator::acquire::request::CallerInfo;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
@@ -18,7 +17,7 @@ use redlockd_engine::lease::validity::Validity;
 use redlockd_engine::lease::{Ttl, TtlBounds};
 use tokio::time::Instant;
 
-use super::acquire_options;
+use super::acquire_validation::AcquireValidator;
 use super::convert;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::invalid_field;
@@ -135,98 +134,80 @@ impl InputDecoder {
         if let Some(ClientMessage::Open(open)) = &message {
             self.needs_close_message |= open.explicit_close;
         }
-        let options = match &message {
-            Some(ClientMessage::Acquire(proto::SessionAcquire {
-                request: Some(request), ..
-            })) => {
-                acquire_options::parse(request, self.max_hold, &self.authorizer, &self.coordinator)
-            }
-            _ => Ok(AcquireOptions::default()),
-        };
-
-        // Only an acquire is rejected for exceeding a limit. The session shortens the rest.
-        let mut ttls = self.authorizer.ttls(&self.ttls);
-        if matches!(message, Some(ClientMessage::Acquire(_))) {
-            ttls = self.coordinator.clamp_ttls(ttls);
-        }
 
         let received = self.coordinator.now();
-        let mut request = request(message, &self.authorizer, &self.caller_info, &ttls, received)
-            .unwrap_or_else(SessionCommand::Invalid);
-        match (options, &mut request) {
-            (Err(invalid), _) => request = SessionCommand::Invalid(invalid),
-            (Ok(options), SessionCommand::Acquire { spec, .. }) => spec.options = options,
-            (Ok(_), _) => {}
-        }
-
-        if let Some(tracer) = &self.tracer
-            && let SessionCommand::Acquire { spec, .. } = &mut request
-        {
-            spec.trace = tracer.trace_session_message(received);
-        }
+        let request = self.command(message, received).unwrap_or_else(SessionCommand::Invalid);
         SessionInput::Message(SessionMessage { seq, received, request })
     }
-}
 
-fn request(
-    message: Option<ClientMessage>,
-    authorizer: &CallerAuthorizer,
-    caller_info: &Arc<CallerInfo>,
-    ttls: &TtlBounds,
-    received: Instant,
-) -> Result<SessionCommand, InvalidField> {
-    Ok(match message {
-        None => {
-            return Err(invalid_field(
-                "message",
-                "the session message is empty, or has a type that this proxy does not support",
-            ));
+    fn acquire(
+        &self,
+        acquire: proto::SessionAcquire,
+        received: Instant,
+    ) -> Result<SessionCommand, InvalidField> {
+        let message = acquire.request.ok_or_else(|| {
+            invalid_field(
+                "request",
+                "the session's acquire message has no `request` field; set it to specify the lock \
+                 to acquire",
+            )
+        })?;
+        let max_hold = max_hold(acquire.max_hold)?;
+
+        let validator = AcquireValidator {
+            groups: &self.coordinator,
+            authorizer: &self.authorizer,
+            caller_info: &self.caller_info,
+            ttls: &self.ttls,
+            max_hold_for: self.max_hold,
+        };
+        let mut spec = match validator.validate_and_authorize(message, max_hold, received, None) {
+            Ok(spec) => spec,
+            Err(rejection) => return Ok(rejection.into()),
+        };
+
+        if let Some(tracer) = &self.tracer {
+            spec.trace = tracer.trace_session_message(received);
         }
-        Some(ClientMessage::Open(open)) => SessionCommand::Open(options(open)?),
-        Some(ClientMessage::Acquire(acquire)) => {
-            let acquire_request = acquire.request.ok_or_else(|| {
-                invalid_field(
-                    "request",
-                    "the session's acquire message has no `request` field; set it to specify the \
-                     lock to acquire",
-                )
-            })?;
-            let caller_info =
-                acquire_options::caller_info(&acquire_request, caller_info, authorizer)?;
-            let spec =
-                convert::acquire_request(acquire_request, caller_info, ttls, received, None)?;
+        Ok(SessionCommand::Acquire { spec, max_hold })
+    }
 
-            let max_hold = max_hold(acquire.max_hold)?;
-            if let Some(hold) = max_hold
-                && hold.as_millis() < spec.min_validity_ms.into()
-            {
-                let problem = format!(
-                    "the maximum hold time of {hold:?} is less than the requested min_validity of \
-                     {} ms",
-                    spec.min_validity_ms
-                );
-                return Err(invalid_field("max_hold", problem));
+    fn command(
+        &self,
+        message: Option<ClientMessage>,
+        received: Instant,
+    ) -> Result<SessionCommand, InvalidField> {
+        // Only an acquire is rejected for exceeding a limit. The session shortens the other TTLs.
+        let renewal_ttl = |ttl| convert::renewal_ttl(ttl, &self.authorizer.ttls(&self.ttls));
+
+        Ok(match message {
+            None => {
+                return Err(invalid_field(
+                    "message",
+                    "the session message is empty, or has a type that this proxy does not support",
+                ));
             }
-            SessionCommand::Acquire { spec, max_hold }
-        }
-        Some(ClientMessage::Adopt(adopt)) => SessionCommand::Adopt {
-            id: convert::lock_id(&adopt.lock_id)?,
-            ttl: convert::renewal_ttl(adopt.ttl, ttls)?,
-            attempt: convert::attempt(adopt.attempt)?,
-            max_hold: max_hold(adopt.max_hold)?,
-        },
-        Some(ClientMessage::Release(release)) => SessionCommand::Release {
-            lease: release.lease,
-            keep_for: convert::keep_for_any_hold(release.keep_for)?,
-        },
-        Some(ClientMessage::Renew(renew)) => {
-            let ttl = renew.ttl.map(|ttl| convert::renewal_ttl(Some(ttl), ttls)).transpose()?;
-            SessionCommand::Renew { lease: renew.lease, ttl, downgrade: renew.downgrade }
-        }
-        Some(ClientMessage::Cancel(cancel)) => SessionCommand::Cancel(cancel.acquire),
-        Some(ClientMessage::KeepAlive(_)) => SessionCommand::KeepAlive,
-        Some(ClientMessage::Close(_)) => SessionCommand::Close,
-    })
+            Some(ClientMessage::Open(open)) => SessionCommand::Open(options(open)?),
+            Some(ClientMessage::Acquire(acquire)) => return self.acquire(acquire, received),
+            Some(ClientMessage::Adopt(adopt)) => SessionCommand::Adopt {
+                id: convert::lock_id(&adopt.lock_id)?,
+                ttl: renewal_ttl(adopt.ttl)?,
+                attempt: convert::attempt(adopt.attempt)?,
+                max_hold: max_hold(adopt.max_hold)?,
+            },
+            Some(ClientMessage::Release(release)) => SessionCommand::Release {
+                lease: release.lease,
+                keep_for: convert::keep_for_any_hold(release.keep_for)?,
+            },
+            Some(ClientMessage::Renew(renew)) => {
+                let ttl = renew.ttl.map(|ttl| renewal_ttl(Some(ttl))).transpose()?;
+                SessionCommand::Renew { lease: renew.lease, ttl, downgrade: renew.downgrade }
+            }
+            Some(ClientMessage::Cancel(cancel)) => SessionCommand::Cancel(cancel.acquire),
+            Some(ClientMessage::KeepAlive(_)) => SessionCommand::KeepAlive,
+            Some(ClientMessage::Close(_)) => SessionCommand::Close,
+        })
+    }
 }
 
 fn options(open: proto::SessionOpen) -> Result<SessionOptions, InvalidField> {

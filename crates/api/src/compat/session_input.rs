@@ -6,11 +6,13 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt as _};
 use redlockd_cluster::coordinator::acquire::request::AcquireSpec;
 use redlockd_cluster::coordinator::lock_id::LockId;
+use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::lease::Ttl;
 use tokio::time::Instant;
 
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::{CallerResourceUsage, LimitExceeded};
+use crate::api::acquire_validation::authorize_names;
 use crate::session::{
     InvalidField, LeaseNumber, Seq, SessionCommand, SessionInput, SessionManager, SessionMessage,
     SessionOptions, SessionOutbox,
@@ -79,17 +81,24 @@ impl SessionManager {
         caller: CallerResourceUsage,
         authorizer: CallerAuthorizer,
     ) -> Result<SessionOutbox, LimitExceeded> {
-        self.spawn_session(inbox.map(convert_input).boxed(), caller, authorizer, Ttl::LONGEST)
+        let groups = self.coordinator.clone();
+        let client = authorizer.clone();
+        let inbox = inbox.map(move |input| convert_input(input, &client, &groups));
+        self.spawn_session(inbox.boxed(), caller, authorizer, Ttl::LONGEST)
     }
 }
 
-fn convert_input(input: ClientInput) -> SessionInput {
+fn convert_input(
+    input: ClientInput,
+    authorizer: &CallerAuthorizer,
+    groups: &NodeGroupRouter,
+) -> SessionInput {
     match input {
         ClientInput::Message(Message { seq, received, request }) => {
             SessionInput::Message(SessionMessage {
                 seq,
                 received,
-                request: convert_request(request),
+                request: convert_request(request, authorizer, groups),
             })
         }
         ClientInput::Ended => SessionInput::Ended,
@@ -97,11 +106,19 @@ fn convert_input(input: ClientInput) -> SessionInput {
     }
 }
 
-fn convert_request(request: ClientRequest) -> SessionCommand {
+fn convert_request(
+    request: ClientRequest,
+    authorizer: &CallerAuthorizer,
+    groups: &NodeGroupRouter,
+) -> SessionCommand {
     match request {
         ClientRequest::Open(options) => SessionCommand::Open(options),
         ClientRequest::Acquire(spec, max_hold) => {
-            SessionCommand::Acquire { spec: spec.into(), max_hold }
+            let spec = spec.into();
+            match authorize_names(&spec, authorizer, groups) {
+                Ok(()) => SessionCommand::Acquire { spec, max_hold },
+                Err(rejection) => rejection.into(),
+            }
         }
         ClientRequest::Adopt { id, ttl, attempt, max_hold } => {
             SessionCommand::Adopt { id, ttl, attempt, max_hold }

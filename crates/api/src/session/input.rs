@@ -8,6 +8,7 @@ use redlockd_engine::lease::Ttl;
 use tokio::time::Instant;
 
 use super::{InvalidField, LeaseNumber, Seq, SessionOptions};
+use crate::access::AccessDenied;
 
 /// A decoded message from a session's client.
 pub(crate) struct SessionMessage {
@@ -24,7 +25,7 @@ pub(crate) struct SessionMessage {
 pub(crate) enum SessionCommand {
     /// Configures a new session or resumes an earlier one.
     Open(SessionOptions),
-    /// Acquires a lock, with an optional maximum hold time.
+    /// Acquires a lock, with an optional maximum hold time. The request has been authorized.
     Acquire { spec: AcquireRequest, max_hold: Option<Duration> },
     /// Moves an existing lease into this session, for example after its proxy failed.
     Adopt { id: LockId, ttl: Ttl, attempt: u32, max_hold: Option<Duration> },
@@ -42,6 +43,8 @@ pub(crate) enum SessionCommand {
     Close,
     /// A message that failed validation.
     Invalid(InvalidField),
+    /// An acquire that the access file does not allow.
+    Denied(AccessDenied),
 }
 
 /// An input to a session from the client's side of the stream.

@@ -149,7 +149,7 @@ type Inbox = BoxStream<'static, SessionInput>;
 
 /// The registry of a proxy's sessions and the resources that they share.
 pub struct SessionManager {
-    coordinator: Arc<NodeGroupRouter>,
+    pub(crate) coordinator: Arc<NodeGroupRouter>,
     admission: Arc<AdmissionControl>,
     registry: Mutex<SessionRegistry>,
     /// The reference instant for lease renewal times, which are stored as offsets from it.

@@ -81,29 +81,8 @@ impl Session {
             self.authorizer.scope_request_id(request_id);
         }
 
-        if self.reject_if_unavailable(pending.seq)
-            || !self.authorize_lock(pending.seq, spec.names())
-        {
+        if self.reject_if_unavailable(pending.seq) {
             return;
-        }
-        if spec.caller.takes_over
-            && let Err(denied) = self.authorizer.may(Permission::Force, spec.name.as_str())
-        {
-            return self.fail(pending.seq, RequestError::Denied(denied));
-        }
-        if spec.keys.is_some()
-            && let Some((one, other)) = self.coordinator.find_split_names(spec.names())
-        {
-            let problem = format!(
-                "all lock names of a request must be in the same node group, but {:?} and {:?} are \
-                 in different groups",
-                one.as_str(),
-                other.as_str()
-            );
-            return self.fail(
-                pending.seq,
-                RequestError::Invalid(InvalidField { field: "more_names", problem }),
-            );
         }
 
         let pool =

@@ -205,6 +205,11 @@ impl Session {
             SessionCommand::KeepAlive => {}
             SessionCommand::Close => self.close(),
             SessionCommand::Invalid(problem) => self.fail(seq, RequestError::Invalid(problem)),
+            SessionCommand::Denied(denied) => {
+                if !self.reject_if_unavailable(seq) {
+                    self.fail(seq, RequestError::Denied(denied));
+                }
+            }
         }
     }
 

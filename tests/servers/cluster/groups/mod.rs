@@ -10,6 +10,7 @@ mod long_holds;
 mod migration;
 mod migration_preconditions;
 mod regions;
+mod rejections;
 mod shards;
 
 /// Two clusters, for the default group and the group `eu`, and the configuration file that defines
