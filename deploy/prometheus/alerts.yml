@@ -6,9 +6,10 @@
 #   nodes.drift_factor = 0.002  RedlockClockDrift (half the factor)
 #   limits.max_ttl = 5m         RedlockNodeQuarantined, RedlockNodeForeign (twice the TTL)
 #
-# Several installations may share the job. Rules therefore aggregate `without` the labels of a proxy,
-# and keep all other target labels. If another label differs between the proxies of one installation,
-# add it to each list that starts with `instance, pod`.
+# Several installations may share the job. Rules therefore aggregate `without` the usual labels of a
+# proxy, and keep all other target labels. With another label that differs between the proxies of one
+# installation, such a rule fires once per proxy, and RedlockNodeRestarted also for a lossless failover.
+# To avoid that, add the label to each list that starts with `instance, pod`.
 #
 # If a target label has the name of a metric's label, such as `node`, Prometheus renames the latter
 # to `exported_node`. Rules accept both names.
@@ -40,19 +41,32 @@ groups:
             http://{{ $labels.instance }}/livez from the Prometheus host (metrics_listen binds to
             loopback by default).
 
-      # Service discovery removes the target of a deleted pod, so the second term looks back an hour.
-      # It matches only on labels that no rollout changes, and allows for targets that gained one.
+      # The first term finds an installation by the labels that no rollout changes, and allows for
+      # targets that gained one. It looks back an hour, because service discovery removes targets.
+      #
+      # Any other label may belong to an installation or to a single proxy. The second term therefore
+      # requires that no running proxy uses a Redis server that the stopped ones used in the last day.
       - alert: RedlockNoProxy
         expr: >-
-          max without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
-          kubernetes_pod_name, controller_revision_hash, replica, rack, az)
-          (up{job="redlockd"}) == 0
-          or (group without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
+          (group without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
           kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (max_over_time(up{job="redlockd"}[1h]))
           unless on (cluster, namespace, env, app_kubernetes_io_instance)
-          (up{job="redlockd"} or group by (cluster, namespace) (up{job="redlockd"})
-          or group by (cluster, namespace, env) (up{job="redlockd"})))
+          (up{job="redlockd"} == 1
+          or ((group by (cluster, namespace) (up{job="redlockd"})
+          or group by (cluster, namespace, env) (up{job="redlockd"}))
+          unless on (cluster, namespace, env, app_kubernetes_io_instance) up{job="redlockd"})))
+
+          or (max without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az, exported_node)
+          (up{job="redlockd"}
+          or (label_replace(count_over_time(redlock_node_up[1d]), "node", "$1", "exported_node", "(.+)")
+          and on (job, cluster, namespace, env, app_kubernetes_io_instance, node)
+          label_replace(redlock_node_up, "node", "$1", "exported_node", "(.+)"))) == 0
+          and ignoring (instance, pod, pod_template_hash, host, hostname, zone, version, node,
+          kubernetes_pod_name, controller_revision_hash, replica, rack, az, exported_node)
+          count_over_time(redlock_node_up[1d]))
+
           or on (job) absent(up{job="redlockd"})
         for: 1m
         labels:
@@ -251,6 +265,7 @@ groups:
             recover. First step: do not restart another node until `redlockd nodes` shows this one
             as up. If the event was unplanned, read the logs of the server and its host.
 
+      # A resumption follows the `resume` policy or `redlockd nodes end-quarantine`.
       # increase() misses a resumption that precedes the first scrape of a new proxy.
       - alert: RedlockNodeResumed
         expr: >-

@@ -108,6 +108,69 @@ tests:
     alert_rule_test:
       - { eval_time: 8m, alertname: RedlockNoProxy, exp_alerts: [] }
 
+  # The rules know neither pod_ip nor tenant. p2 stops for over an hour, and p3 never starts.
+  - name: "RedlockNoProxy: ignores stopped proxies with an unknown label of their own"
+    interval: 1m
+    input_series:
+      - series: 'up{job="redlockd",instance="p1:9464",pod_ip="1"}'
+        values: '1x70'
+      - series: 'redlock_node_up{job="redlockd",instance="p1:9464",pod_ip="1",node="r1:6379"}'
+        values: '1x70'
+      - series: 'up{job="redlockd",instance="p2:9464",pod_ip="2"}'
+        values: '1x2 0x67'
+      - series: 'redlock_node_up{job="redlockd",instance="p2:9464",pod_ip="2",node="r1:6379"}'
+        values: '1x2 stale'
+      - series: 'redlock_node_up{job="redlockd",instance="p2:9464",pod_ip="2",node="replaced:6379"}'
+        values: '1x2 stale'
+      - series: 'up{job="redlockd",instance="p3:9464",pod_ip="3"}'
+        values: '0x70'
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RedlockNoProxy, exp_alerts: [] }
+      - { eval_time: 68m, alertname: RedlockNoProxy, exp_alerts: [] }
+
+  - name: "RedlockNoProxy: distinguishes installations with an unknown label by their Redis servers"
+    interval: 1m
+    input_series:
+      - series: 'up{job="redlockd",instance="p1:9464",tenant="a"}'
+        values: '1x70'
+      - series: 'redlock_node_up{job="redlockd",instance="p1:9464",tenant="a",node="r1:6379"}'
+        values: '1x70'
+      - series: 'up{job="redlockd",instance="p2:9464",tenant="b"}'
+        values: '1x2 0x67'
+      - series: 'redlock_node_up{job="redlockd",instance="p2:9464",tenant="b",node="r2:6379"}'
+        values: '1x2 stale'
+    alert_rule_test:
+      - { eval_time: 3m, alertname: RedlockNoProxy, exp_alerts: [] }
+      - eval_time: 4m
+        alertname: RedlockNoProxy
+        exp_alerts: &tenant_without_proxy
+          - exp_labels:
+              job: redlockd
+              tenant: b
+              severity: critical
+            exp_annotations: *no_proxy
+      - { eval_time: 68m, alertname: RedlockNoProxy, exp_alerts: *tenant_without_proxy }
+
+  - name: "RedlockNoProxy: distinguishes installations with equal Redis addresses by a known label"
+    interval: 1m
+    input_series:
+      - series: 'up{job="redlockd",instance="p1:9464",env="staging"}'
+        values: '1x5'
+      - series: 'redlock_node_up{job="redlockd",instance="p1:9464",env="staging",node="redis:6379"}'
+        values: '1x5'
+      - series: 'up{job="redlockd",instance="p2:9464"}'
+        values: '1x2 0x2'
+      - series: 'redlock_node_up{job="redlockd",instance="p2:9464",node="redis:6379"}'
+        values: '1x2 stale'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: RedlockNoProxy
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              severity: critical
+            exp_annotations: *no_proxy
+
   - name: "RedlockNoProxy: ignores partial outages, short outages and other jobs"
     interval: 1m
     input_series:
