@@ -29,10 +29,10 @@ test-kubernetes: $(VENV)/ready target/kustomize/ready
 OPERATIONS = PATH="$(CURDIR)/target/helm/bin:$(CURDIR)/target/kubernetes/bin:$$PATH" \
   REDLOCKD=$(BUILT)/redlockd PYTHONPATH=tests/deployment $(VENV)/bin/python -B -m unittest
 
-## test-operations: Test the Python harness, the Helm chart, the memory limits, the alerts, and callers during outages
+## test-operations: Test the Python harness, the README, the Helm chart, the memory limits, the alerts, and callers during outages
 test-operations: $(VENV)/ready target/helm/ready
 	@PATH="$$PATH:/usr/sbin" tools/need haproxy=haproxy openssl=openssl promtool=prometheus redis-server=redis-server
-	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
 	$(OPERATIONS) discover --start-directory tests/harness --top-level-directory tests
 	$(OPERATIONS) discover --start-directory tests/deployment/operations --top-level-directory tests/deployment
 

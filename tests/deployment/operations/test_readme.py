@@ -1,0 +1,69 @@
+"""Runs the README's main deployment and its three uses, with this sandbox's addresses in their text."""
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+
+from harness import LOCALHOST, PATIENT, REPO, Redis, SandboxTest, redis_cluster, require, run, start_proxy
+
+#: The README's addresses. None may remain in a command, because it could lead to a real server.
+DOCUMENTED_ADDRESS = r"redis-\d|//fence|127\.0\.0\.1:(50051|9464)\b"
+SHORT_LOAD = "--clients 2 --duration 2s --warm-up 0s"
+
+
+def code_blocks(heading: str) -> list[str]:
+    """Returns the code blocks between a heading of the README and the next one."""
+    section = (REPO / "README.md").read_text().partition(f"# {heading}\n")[2].partition("\n##")[0]
+    return re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+
+
+def localize(code: str, addresses: Mapping[str, str]) -> str:
+    for documented, actual in addresses.items():
+        code = code.replace(documented, actual)
+    require(not re.search(DOCUMENTED_ADDRESS, code), f"every address is replaced in {code}")
+    return code
+
+
+class Readme(SandboxTest):
+    def shell(self, script: str) -> str:
+        path = [str(self.sandbox.binary.parent), os.path.dirname(sys.executable), os.environ["PATH"]]
+        return run("sh", "-ec", script, env={"PATH": os.pathsep.join(path)}, cwd=self.directory)
+
+    def test_a_deployment_with_a_counter_server_is_called_scraped_and_loaded(self) -> None:
+        servers = {f"redis://{host}": Redis(self.sandbox).url for host in ("redis-1", "redis-2", "redis-3", "fence")}
+        (deployment,) = code_blocks("Use your own Redis")
+
+        # The harness runs the last command itself, so that it can stop the proxy.
+        preparation, _ = localize(deployment, servers).split("redlockd serve")
+        variables = dict(re.findall(r"^(REDLOCKD_\w+)=(.*)$", self.shell(preparation + "env"), re.MULTILINE))
+        proxy = start_proxy(self.sandbox, "serve", *PATIENT, "--fencing-timeout", "20s", env=variables)
+        self.assertEqual(len(proxy.values("redlock_node_up")), len(servers))
+        addresses = {"127.0.0.1:50051": proxy.address, "127.0.0.1:9464": proxy.status_url.removeprefix("http://")}
+
+        generation, program = code_blocks("Call it with gRPC")
+        (self.directory / "proto").symlink_to(REPO / "proto")
+        (self.directory / "program.py").write_text(localize(program, addresses))
+        # The virtual environment already has the package.
+        self.shell("pip() { :; }\n" + generation)
+        self.assertRegex(self.shell("python program.py"), r"^working with token [1-9]\d*$")
+        self.assertIn("free", proxy.call("Get", name="orders/45"))
+
+        (scrape,) = code_blocks("Scrape it")
+        self.assertIn('outcome="granted"} 1\n', self.shell(localize(scrape, addresses)))
+
+        self.assert_load_test_passes("--server", addresses)
+
+    def test_a_redis_cluster_is_loaded(self) -> None:
+        setup = redis_cluster(self.sandbox, *PATIENT)
+        setup.proxy.process.stop()
+
+        seed = f"{LOCALHOST}:{setup.nodes[0].port}"
+        self.assert_load_test_passes("--cluster", {"redis-1:6379": seed, "redis-1": LOCALHOST}, "--", *PATIENT)
+
+    def assert_load_test_passes(self, flag: str, addresses: Mapping[str, str], *more_flags: str) -> None:
+        (commands,) = code_blocks("Load-test it")
+        (command,) = (line for line in commands.splitlines() if flag in line)
+
+        report = self.shell(" ".join([localize(command, addresses), SHORT_LOAD, *more_flags]))
+        self.assertRegex(report, r"Checked: [1-9][\d,]* grants .* with 0 overlaps")
