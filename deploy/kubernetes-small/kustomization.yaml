@@ -7,7 +7,7 @@
 #
 #   kubectl exec -n locks deployment/redlockd -- redlockd bootstrap --config /etc/redlockd/redlockd.toml
 #
-# The Redis pods need three machines. To upgrade from 0.1.4 or older, follow docs/upgrading.md.
+# The Redis pods need three machines. To upgrade from 0.1.4 or older, follow CHANGELOG.md.
 #
 # This setup has no TLS, passwords or access file. Every pod in the namespace can take any lock, and
 # a network policy blocks all other pods.

@@ -11,7 +11,7 @@ spec:
   # A pod becomes ready only with a quorum, so the pods must not wait for each other to start.
   podManagementPolicy: Parallel
   # A rolling update would ignore the disruption budget, and replace a pod while another one is down.
-  # Evict the pods to apply a change (see docs/deployment.md).
+  # Evict the pods to apply a change (see ../kubernetes/README.md).
   updateStrategy:
     type: OnDelete
     # Removes the default of an existing StatefulSet, which is invalid with OnDelete.

@@ -11,7 +11,7 @@
 #
 #   kubectl exec deployment/redlockd -- redlockd bootstrap --config /etc/redlockd/redlockd.toml
 #
-# See docs/access-control.md for access.toml, and docs/deployment.md for more on Kubernetes.
+# See docs/access-control.md for access.toml, and README.md for more on Kubernetes.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -28,8 +28,8 @@ MONITORING_VALUES: Document = {
 
 
 def documented_values(heading: str) -> Document:
-    """Returns the first YAML block below a heading of docs/deployment.md."""
-    page = (REPO / "docs/deployment.md").read_text()
+    """Returns the first YAML block below a heading of the chart's README."""
+    page = (CHART / "README.md").read_text()
     (block,) = re.findall(rf"# {heading}\n.*?```yaml\n(.*?)```", page, re.DOTALL)
     return dict(yaml.safe_load(block))
 

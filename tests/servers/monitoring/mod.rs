@@ -11,7 +11,6 @@ use redlockd_cluster::metrics::CATALOGUE;
 
 use crate::support::*;
 
-mod incident;
 mod status_page;
 mod status_page_load;
 pub mod traces;

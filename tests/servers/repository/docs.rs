@@ -170,9 +170,13 @@ fn every_alert_is_tested_and_documented() {
             assert!(tested, "there is no test in which {name} {what}");
         }
 
+        let text = rule.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains("First step: "), "the description of {name} has no first step");
+
         let severity = rule.split("severity: ").nth(1).map(first_word).unwrap_or_default();
+        let row = page.lines().find(|row| row.starts_with(&format!("| {severity} |"))).unwrap();
         assert!(
-            page.contains(&format!("| `{name}` | {severity} |")),
+            severity == "warning" || row.contains(&format!("`{name}`")),
             "docs/metrics.md does not list {name} as {severity}"
         );
     }
@@ -185,11 +189,12 @@ fn every_alert_is_tested_and_documented() {
         );
     }
 
-    assert_eq!(
-        page.matches("| `Redlock").count(),
-        rules.len(),
-        "docs/metrics.md lists an alert that does not exist"
-    );
+    for name in page.split('`').filter(|code| code.starts_with("Redlock")) {
+        assert!(
+            rules.iter().any(|rule| first_word(rule) == name),
+            "docs/metrics.md names {name}, which does not exist"
+        );
+    }
 }
 
 /// Returns the repository's Markdown files below `folder`.
