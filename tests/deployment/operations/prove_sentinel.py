@@ -1,6 +1,6 @@
 """Counts the jobs that a planned Sentinel failover ends under `min-replicas-to-write 1`.
 
-The new primary then rejects writes until a replica has resynchronized. The result is the table in
+The new primary then rejects writes until a replica has resynchronized. The result is in
 `docs/cluster-and-sentinel.md`.
 """
 

@@ -4,6 +4,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 
 from harness import LOCALHOST, PATIENT, REPO, Redis, SandboxTest, redis_cluster, require, run, start_proxy
 
@@ -27,7 +28,7 @@ def localize(code: str, addresses: Mapping[str, str]) -> str:
 
 class Readme(SandboxTest):
     def shell(self, script: str) -> str:
-        path = [str(self.sandbox.binary.parent), os.path.dirname(sys.executable), os.environ["PATH"]]
+        path = [str(self.sandbox.binary.parent), str(Path(sys.executable).parent), os.environ["PATH"]]
         return run("sh", "-ec", script, env={"PATH": os.pathsep.join(path)}, cwd=self.directory)
 
     def test_a_deployment_with_a_counter_server_is_called_scraped_and_loaded(self) -> None:
