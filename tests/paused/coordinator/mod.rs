@@ -14,7 +14,9 @@ mod recovery;
 mod released_api;
 mod sessions;
 mod split_votes;
+mod subscriptions;
 
+use std::mem::{Discriminant, discriminant};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -61,6 +63,12 @@ struct FakeNodeState {
     sets: usize,
     /// The number of scan pages requested.
     scans: usize,
+    /// The kinds of the operations received, in order.
+    operations: Vec<Discriminant<Operation>>,
+    /// The number of pub/sub connections opened.
+    listeners: usize,
+    /// The time that the node takes to confirm a subscription.
+    subscribe_delay: Duration,
     /// The signal that closes the node's connection.
     broken: Arc<Notify>,
 }
@@ -70,12 +78,17 @@ const NODES_NOW: NodeTimestamp = NodeTimestamp { micros: 1_700_000_000_000_000 }
 
 impl FakeNode {
     fn new(name: &str) -> Self {
-        let server = Server::new(name);
-        let delay = Duration::ZERO;
-        let asked_for_tokens_at = Vec::new();
-        let broken = Arc::default();
-        let state = FakeNodeState { server, delay, asked_for_tokens_at, sets: 0, scans: 0, broken };
-        Self(Arc::new(Mutex::new(state)))
+        Self(Arc::new(Mutex::new(FakeNodeState {
+            server: Server::new(name),
+            delay: Duration::ZERO,
+            asked_for_tokens_at: Vec::new(),
+            sets: 0,
+            scans: 0,
+            operations: Vec::new(),
+            listeners: 0,
+            subscribe_delay: Duration::ZERO,
+            broken: Arc::default(),
+        })))
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut FakeNodeState) -> T) -> T {
@@ -143,16 +156,21 @@ impl Node for FakeNode {
     }
 
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
-        Box::pin(async { Ok(Box::new(SilentSubscription) as Box<dyn PubSubConnection>) })
+        self.with(|state| state.listeners += 1);
+        let listener = SilentSubscription(self.clone());
+        Box::pin(async { Ok(Box::new(listener) as Box<dyn PubSubConnection>) })
     }
 }
 
 /// A pub/sub connection that confirms every command and delivers no message.
-struct SilentSubscription;
+struct SilentSubscription(FakeNode);
 
 impl PubSubConnection for SilentSubscription {
     fn subscribe(&self, _: &[PubSubChannel]) -> BoxFuture<'_, Result<(), ConnectionError>> {
-        Box::pin(async { Ok(()) })
+        Box::pin(async {
+            sleep(self.0.with(|state| state.subscribe_delay)).await;
+            Ok(())
+        })
     }
 
     fn unsubscribe(&self, _: &[PubSubChannel]) -> BoxFuture<'_, Result<(), ConnectionError>> {
@@ -193,6 +211,7 @@ impl Connection for FakeConnection {
                     matches!(op, Operation::Scan { .. } | Operation::ScanHolders { .. })
                 };
                 state.scans += batch.iter().filter(|op| is_scan(op)).count();
+                state.operations.extend(batch.iter().map(|op| discriminant(*op)));
                 state.sets +=
                     batch.iter().filter(|op| matches!(op, Operation::Acquire { .. })).count();
                 (state.server.call(NODES_NOW, &self.planner, batch, course), state.delay)

@@ -2,8 +2,8 @@
 //! (`docs/design/protocol/wait-queues.md`, "Wake-ups").
 //!
 //! Each node has 256 pub/sub channels, and a release is published on the one that its name hashes
-//! to. A proxy subscribes only to channels for which it has waiters. A lost message delays a waiter
-//! until its next poll.
+//! to. A proxy subscribes only to channels for which a waiter has had to sleep. A lost message
+//! delays a waiter until its next poll.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,8 +27,9 @@ const IDLE_SUBSCRIPTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pub/sub channels that this proxy subscribes to, and the proxy's ID in published messages.
 pub(super) struct PubSubSubscriptions {
     interests: Mutex<BTreeMap<PubSubChannel, PubSubChannelSubscribers>>,
-    /// The number of slots that this proxy watches for releases, for each semaphore with waiters.
-    semaphores: Mutex<BTreeMap<LockName, u32>>,
+    /// The number of subscribed slots, for each wait queue that has subscribed. A lock that is not
+    /// a semaphore has one slot.
+    slots: Mutex<BTreeMap<LockName, u32>>,
     /// A random ID of this process.
     proxy_id: Arc<str>,
 }
@@ -36,14 +37,15 @@ pub(super) struct PubSubSubscriptions {
 /// The waiters and watchers that need one pub/sub channel.
 #[derive(Default)]
 struct PubSubChannelSubscribers {
-    /// The lock names on this channel that have waiters.
+    /// The lock names on this channel whose wait queues have subscribed.
     names: BTreeSet<LockName>,
     /// The number of watches that use this channel.
     watchers: usize,
     /// The time at which the last waiter or watcher left.
     idle_since: Option<Instant>,
-    /// Whether this channel is subscribed on enough nodes to receive every release notification.
-    covered: bool,
+    /// The time since which this channel is subscribed on enough nodes to receive every release
+    /// notification. `None` while it is not.
+    covered_since: Option<Instant>,
 }
 
 impl PubSubSubscriptions {
@@ -51,17 +53,13 @@ impl PubSubSubscriptions {
     pub(super) fn new(random: u64) -> Self {
         Self {
             interests: Mutex::default(),
-            semaphores: Mutex::default(),
+            slots: Mutex::default(),
             proxy_id: format!("{random:016x}").into(),
         }
     }
 
     fn interests(&self) -> MutexGuard<'_, BTreeMap<PubSubChannel, PubSubChannelSubscribers>> {
         self.interests.lock()
-    }
-
-    fn semaphores(&self) -> MutexGuard<'_, BTreeMap<LockName, u32>> {
-        self.semaphores.lock()
     }
 
     /// Adds a waiter or watcher to a pub/sub channel. `update` makes the change to the channel's
@@ -132,21 +130,26 @@ impl Coordinator {
     /// For a semaphore, subscribes for its first `slots` slots. Each slot is a separate lock with
     /// its own channel.
     pub(super) fn listen_for(&self, name: &LockName, slots: u32) {
-        let mut subscribed_slots = 0;
-        if slots > 1 {
-            let mut semaphores = self.channels.semaphores();
-            let known = semaphores.entry(name.clone()).or_default();
-            subscribed_slots = *known;
-            *known = slots.max(subscribed_slots);
+        let mut queues = self.channels.slots.lock();
+        let subscribed_slots = queues.get(name).copied().unwrap_or_default();
+        if subscribed_slots >= slots {
+            return;
         }
+        queues.insert(name.clone(), slots);
 
+        let mut confirmed_at = None;
         for slot in subscribed_slots..slots {
             let channel = self.wake_channel(&slot_name(name, slot));
-            self.channels.add(
-                channel,
-                |wanted| wanted.names.extend([name.clone()]),
-                || self.subscribe(channel),
-            );
+            let add_name = |wanted: &mut PubSubChannelSubscribers| {
+                wanted.names.insert(name.clone());
+                confirmed_at = confirmed_at.max(wanted.covered_since);
+            };
+            self.channels.add(channel, add_name, || self.subscribe(channel));
+        }
+
+        // That confirmation woke only the queues that had already subscribed.
+        if let Some(confirmed_at) = confirmed_at {
+            self.wait_queues.on_subscription_change(name, confirmed_at);
         }
     }
 
@@ -158,19 +161,20 @@ impl Coordinator {
 
     /// Stops listening for releases of the lock `name` after its last waiter has left.
     pub(super) fn stop_listening_for(&self, name: &LockName) {
-        let slots = {
-            let mut semaphores = self.channels.semaphores();
-            let is_semaphore = semaphores.contains_key(name) && !self.wait_queues.has_waiters(name);
-            if is_semaphore { semaphores.remove(name) } else { None }
-        };
+        let mut queues = self.channels.slots.lock();
+        // A queue that never subscribed must not restart an idle timer, or free locks would keep
+        // the channel open.
+        let Some(&slots) = queues.get(name) else { return };
+        // A new waiter may have arrived in the meantime.
+        if self.wait_queues.has_waiters(name) {
+            return;
+        }
+        queues.remove(name);
 
-        for slot in 0..slots.unwrap_or(1) {
+        for slot in 0..slots {
             let channel = self.wake_channel(&slot_name(name, slot));
             self.channels.remove(channel, self.env.now(), |wanted| {
-                // A new waiter may have arrived in the meantime.
-                if !self.wait_queues.has_waiters(name) {
-                    wanted.names.remove(name);
-                }
+                wanted.names.remove(name);
             });
         }
     }
@@ -282,6 +286,7 @@ impl MessageHandler for NodeMessageHandler {
         );
 
         // Releases before the subscription were missed, so wake the affected waiters.
+        let now = coordinator.now();
         let mut names: Vec<LockName> = Vec::new();
         {
             let mut wanted = coordinator.channels.interests();
@@ -290,16 +295,16 @@ impl MessageHandler for NodeMessageHandler {
                     coordinator.subscription_count(*channel) >= coordinator.needed_subscriptions();
                 if enough
                     && let Some(entry) = wanted.get_mut(channel)
-                    && !entry.covered
+                    && entry.covered_since.is_none()
                 {
-                    entry.covered = true;
+                    entry.covered_since = Some(now);
                     names.extend(entry.names.iter().cloned());
                 }
             }
         }
 
         for name in &names {
-            coordinator.wait_queues.on_subscription_change(name);
+            coordinator.wait_queues.on_subscription_change(name, now);
         }
         coordinator.review_watches();
     }
@@ -324,14 +329,14 @@ impl MessageHandler for NodeMessageHandler {
         let mut names: Vec<LockName> = Vec::new();
         for (channel, wanted) in self.coordinator.channels.interests().iter_mut() {
             let subscriptions = self.coordinator.subscription_count(*channel);
-            if wanted.covered && subscriptions < self.coordinator.needed_subscriptions() {
-                wanted.covered = false;
+            let is_lost = subscriptions < self.coordinator.needed_subscriptions();
+            if is_lost && wanted.covered_since.take().is_some() {
                 names.extend(wanted.names.iter().cloned());
             }
         }
 
         for name in &names {
-            self.coordinator.wait_queues.on_subscription_change(name);
+            self.coordinator.wait_queues.on_subscription_change(name, self.coordinator.now());
         }
         self.coordinator.review_watches();
         self.coordinator.metrics.node(self.node).set_subscribed(false);

@@ -281,6 +281,9 @@ async fn wait_in_queue<'a>(
         };
 
         drop(permit.take());
+        // Only a sleeping waiter needs wake-ups, so a free lock costs no subscription.
+        coordinator.listen_for(&spec.name, spec.slots);
+
         let deadline = spec.deadline.filter(|at| until.is_none_or(|until| *at <= until));
         tokio::select! {
             biased;
@@ -594,12 +597,13 @@ fn apply_wake_reason(
             schedule.retry_within(delay, coordinator);
             (Some(WakeCause::RemoteRelease), None)
         }
-        // A waiter that has not been refused yet cannot have missed a release.
         WakeReason::SubscriptionChanged if schedule.failures > 0 => {
             schedule.retry_within(Duration::ZERO, coordinator);
             (Some(WakeCause::Listening), None)
         }
-        WakeReason::SubscriptionChanged | WakeReason::None => {
+        // This waiter has not been refused yet, but the queue's last refusal may be outdated.
+        WakeReason::SubscriptionChanged => (None, None),
+        WakeReason::None => {
             reuse_last_refusal(coordinator, spec, queue, schedule);
             (None, None)
         }

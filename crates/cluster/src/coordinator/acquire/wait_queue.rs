@@ -58,6 +58,7 @@ impl LastAcquireError {
 pub(crate) struct Waiter {
     /// The caller's acquire request.
     pub spec: AcquireRequest,
+    joined_at: Instant,
     woken: Notify,
     wake_state: Mutex<WaiterNotifications>,
 }
@@ -286,11 +287,14 @@ impl LocalWaitQueues {
         self.queues().on_freed(name)
     }
 
-    /// Wakes the head of the queue when the subscription to releases of `name` starts or ends.
-    pub(crate) fn on_subscription_change(&self, name: &LockName) {
+    /// Wakes the head of the queue because the subscription to releases of `name` started or ended
+    /// at `changed_at`. A waiter that joined later has missed no release.
+    pub(crate) fn on_subscription_change(&self, name: &LockName, changed_at: Instant) {
         let head = self.queues().head(name);
         for waiter in head.into_iter().chain(self.readers_with_head(name)) {
-            waiter.wake(WakeReason::SubscriptionChanged);
+            if waiter.joined_at <= changed_at {
+                waiter.wake(WakeReason::SubscriptionChanged);
+            }
         }
     }
 
@@ -349,28 +353,25 @@ impl WaitQueueGuard {
         coordinator: &Arc<Coordinator>,
         spec: &AcquireRequest,
     ) -> Result<Self, QueueFull> {
+        let now = coordinator.now();
         let waiter = Arc::new(Waiter {
             spec: spec.clone(),
+            joined_at: now,
             woken: Notify::new(),
             wake_state: Mutex::default(),
         });
 
         let mut queues = coordinator.wait_queues.queues();
-        let now = coordinator.now();
         let waited = if spec.is_requeued { spec.total_wait(now) } else { spec.options.waited };
         let since_epoch = now.saturating_duration_since(coordinator.wait_queues.epoch);
         let since_us = signed_micros(since_epoch) - signed_micros(waited);
 
         let ticket =
             queues.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
-        let is_first = queues.len(&spec.name) == 1;
         drop(queues);
 
         if !spec.caller.holds.is_empty() {
             coordinator.wait_queues.holding.fetch_add(1, Ordering::Relaxed);
-        }
-        if is_first || spec.is_semaphore() {
-            coordinator.listen_for(&spec.name, spec.slots);
         }
         Ok(Self { coordinator: coordinator.clone(), ticket, waiter })
     }

@@ -1,0 +1,168 @@
+//! Tests when a waiter subscribes to wake-ups (`docs/design/protocol/wait-queues.md`, "Wake-ups").
+//!
+//! The node delivers no message, so each deletion of a key is a release that the waiter has missed.
+
+use super::*;
+
+/// The shortest interval between two polls of a subscribed waiter.
+const POLL_MS: u128 = 250;
+
+async fn listening_world() -> TestCluster {
+    let world = world(1).await;
+    tokio::spawn(world.coordinator.clone().run_subscription(0));
+    world
+}
+
+fn channel_of(name: &str) -> PubSubChannel {
+    PubSubChannel::Wake(channel_number("lock:", name))
+}
+
+/// Returns another name on the channel of the lock `a`.
+fn neighbour() -> String {
+    let mut names = (0..).map(|number| format!("b{number}"));
+    names.find(|name| channel_of(name) == channel_of("a")).unwrap()
+}
+
+fn listeners(world: &TestCluster) -> usize {
+    world.nodes[0].with(|state| state.listeners)
+}
+
+/// Starts a waiter for the held [`neighbour`], which subscribes to the channel of `a`.
+async fn start_neighbour(world: &TestCluster) -> PendingAcquire {
+    world.nodes[0].hold_for(&neighbour(), 300_000);
+    world.start(named(&neighbour(), waiting())).await
+}
+
+async fn take_and_release(world: &TestCluster, request: AcquireRequest) {
+    let id = hold(world, request).await;
+    world.coordinator.release(&id).await.unwrap();
+}
+
+async fn assert_granted_without_a_poll(waiter: PendingAcquire) {
+    let start = Instant::now();
+    assert!(waiter.await.unwrap().is_ok());
+    assert!(ms_since(start) < POLL_MS, "granted after {} ms", ms_since(start));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_free_lock_sends_the_same_commands_with_and_without_a_wait() {
+    for (mode, slots) in [(HoldMode::Exclusive, 1), (HoldMode::Shared, 1), (HoldMode::Exclusive, 3)]
+    {
+        let mut sent = Vec::new();
+        for wait in [Duration::ZERO, Duration::from_secs(5)] {
+            let world = listening_world().await;
+            world.set_delays(&[5]);
+            take_and_release(&world, AcquireRequest { wait, mode, slots, ..spec(10_000) }).await;
+            sleep(Duration::from_millis(50)).await;
+
+            assert_eq!(listeners(&world), 0);
+            sent.push(world.nodes[0].with(|state| state.operations.clone()));
+        }
+        assert_eq!(sent[0], sent[1], "{mode:?} with {slots} slots");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_confirmation_wakes_a_waiter_that_has_missed_a_release() {
+    let world = listening_world().await;
+    let node = &world.nodes[0];
+    node.with(|state| state.subscribe_delay = Duration::from_millis(900));
+    node.hold_for("a", 300_000);
+
+    // By the confirmation, the waiter's attempts are at least 125 ms apart.
+    let waiter = world.start(waiting()).await;
+    sleep(Duration::from_millis(894)).await;
+    node.delete_lock("a");
+
+    sleep(Duration::from_millis(3)).await;
+    assert!(waiter.is_finished());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_retries_at_once_if_its_channel_was_confirmed_during_its_attempt() {
+    let world = listening_world().await;
+    let node = &world.nodes[0];
+    node.with(|state| state.subscribe_delay = Duration::from_millis(30));
+    let _neighbour = start_neighbour(&world).await;
+
+    node.set_delay(40);
+    node.hold_for("a", 300_000);
+    let sets = node.with(|state| state.sets);
+    let waiter = world.start(waiting()).await;
+    assert!(node.with(|state| state.sets) > sets, "the attempt has been refused");
+    node.delete_lock("a");
+
+    assert_granted_without_a_poll(waiter).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_does_not_retry_if_its_channel_was_confirmed_before_it_joined() {
+    let world = listening_world().await;
+    let node = &world.nodes[0];
+    let _neighbour = start_neighbour(&world).await;
+    sleep(Duration::from_millis(20)).await;
+
+    node.hold_for("a", 300_000);
+    let sets = node.with(|state| state.sets);
+    let _waiter = world.start(waiting()).await;
+    sleep(Duration::from_millis(20)).await;
+
+    assert_eq!(node.with(|state| state.sets) - sets, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_subscribes_and_ignores_a_refusal_from_before_the_confirmation() {
+    let world = listening_world().await;
+    let node = &world.nodes[0];
+    node.set_delay(40);
+    node.hold_for("a", 300_000);
+
+    let head = world.start(AcquireRequest { wait: Duration::from_millis(20), ..waiting() }).await;
+    node.delete_lock("a");
+    assert_eq!(listeners(&world), 0);
+
+    let follower = world.start(waiting()).await;
+    assert_eq!(listeners(&world), 1);
+
+    assert!(head.await.unwrap().is_err());
+    assert_granted_without_a_poll(follower).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_yields_subscribes_without_an_attempt() {
+    let world = listening_world().await;
+    let node = &world.nodes[0];
+    // A waiter at another proxy has subscribed and stored a turn request.
+    node.with(|state| {
+        let ends_at_ms = Some(NODES_NOW.as_millis() + 4_000);
+        state.server.subscribe(1, &[channel_of("a"), PubSubChannel::Waiters]);
+        state.server.put("redlockd:turn:1:lock:a", b"redlockd:turn:other.1", ends_at_ms);
+        state.server.put("redlockd:turn:other.1", b"1", ends_at_ms);
+    });
+
+    let grants_per_turn = 17;
+    for _ in 0..grants_per_turn {
+        take_and_release(&world, waiting()).await;
+    }
+    assert_eq!(listeners(&world), 0);
+
+    let _waiter = world.start(waiting()).await;
+    assert_eq!(node.with(|state| state.sets), grants_per_turn);
+    assert_eq!(listeners(&world), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn free_locks_do_not_keep_an_idle_channel_open() {
+    let world = listening_world().await;
+    start_neighbour(&world).await.abort();
+
+    for _ in 0..4 {
+        sleep(Duration::from_millis(400)).await;
+        take_and_release(&world, waiting()).await;
+        world.coordinator.run_maintenance();
+    }
+    assert_eq!(listeners(&world), 1);
+
+    let _neighbour = start_neighbour(&world).await;
+    assert_eq!(listeners(&world), 2, "the first connection was closed");
+}
