@@ -17,6 +17,7 @@ use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{
     DesiredHoldState, Hold, HoldIndex, IndexUpdate, LockValuesByNode, NodeHoldUpdate,
+    RepairThresholds, removed_members,
 };
 use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::vote_tally::ScanEligibility;
@@ -115,6 +116,8 @@ pub(crate) struct HoldReplicationTotals {
     /// The number of ended holds whose index members were changed on every node that was read.
     /// An attempt to delete the overflow marker counts as one.
     pub(crate) index_updates: usize,
+    /// The number of members by which those changes have shrunk the index.
+    pub(crate) removed_members: usize,
 }
 
 /// Read and write access to the long holds on some nodes of one group.
@@ -260,20 +263,20 @@ impl<'a> HoldStore<'a> {
     /// Repairs missing and outdated copies of long holds on this store's nodes.
     ///
     /// `role_of` returns the group's role for a lock name, and is called after the nodes were read.
-    /// Prunes ended holds if an index has more than half of `index_limit` members, and otherwise
-    /// deletes an overflow marker that is no longer needed.
+    /// Prunes ended holds if `thresholds` require it, and otherwise deletes an overflow marker that
+    /// is no longer needed.
     /// Fails unless a quorum then stores every long hold that might still be active.
     pub(crate) async fn repair(
         &self,
-        index_limit: usize,
+        thresholds: RepairThresholds,
         role_of: impl Fn(&str) -> GroupRoleInRepair,
     ) -> Result<HoldReplicationTotals, NodeErrorKind> {
         let mut totals = HoldReplicationTotals::default();
         let mut outcome = Ok(());
 
-        let prunes = self.index.needs_pruning(index_limit);
+        let prunes = thresholds.prunes(&self.index, self.voters, self.quorum);
         if prunes {
-            totals.index_updates += self.update_index(&self.index.prune_unlisted()).await;
+            self.update_index(&self.index.prune_unlisted(), &mut totals).await;
         }
         let keeps_marker = prunes && !mutant!("marker-deletion-follows-pruning");
         let mut deletes_marker = !keeps_marker && self.index_allows_marker_deletion();
@@ -309,7 +312,7 @@ impl<'a> HoldStore<'a> {
                 });
             }
 
-            totals.index_updates += self.update_index(&index_updates).await;
+            self.update_index(&index_updates, &mut totals).await;
             let copied = self
                 .copy_to_quorum(self, &keys, &readings, &goals, &CopyPrecondition::Always)
                 .await;
@@ -422,17 +425,16 @@ impl<'a> HoldStore<'a> {
         Ok(Some(keys))
     }
 
-    /// Sends `updates` to every node. Returns the number that all nodes have applied.
-    async fn update_index(&self, updates: &[IndexUpdate]) -> usize {
-        let mut applied = 0;
+    /// Sends `updates` to every node. Adds those that all nodes have applied to `totals`.
+    async fn update_index(&self, updates: &[IndexUpdate], totals: &mut HoldReplicationTotals) {
         // One name can have thousands of ended holds.
         for batch in updates.chunks(HOLD_BATCH_SIZE) {
             let replies = self.ask_all(Operation::update_hold_index(&batch.concat())).await;
             if replies.iter().all(|(_, (reply, _))| *reply == Reply::Yes) {
-                applied += batch.len();
+                totals.index_updates += batch.len();
+                totals.removed_members += batch.iter().map(removed_members).sum::<usize>();
             }
         }
-        applied
     }
 
     /// Deletes the long holds on a key that has moved to another group. `table` is the routing
@@ -492,7 +494,7 @@ impl<'a> HoldStore<'a> {
             None => Ok(HoldReplicationTotals {
                 writes: outcomes.iter().map(|outcome| outcome.writes).sum(),
                 failures: outcomes.iter().map(|outcome| outcome.failures).sum(),
-                index_updates: 0,
+                ..Default::default()
             }),
         }
     }

@@ -15,6 +15,7 @@ use redlockd_engine::lease::metadata::LeaseMetadata;
 use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::lease::{LeaseId, LockName, LockValue};
 use redlockd_engine::mutant;
+use redlockd_engine::operations::long_hold::RepairThresholds;
 use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
@@ -49,11 +50,6 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The minimum pause after a repair of long holds, as a multiple of the time that the repair took.
 const PAUSE_FACTOR: u32 = 20;
-
-/// The hold activity, such as grants, after which the pause shrinks to [`RETRY_DELAY`].
-///
-/// Only a repair removes ended holds from the index, so the index would fill up in a long pause.
-const MAX_UNREPAIRED_ACTIVITY: u32 = 1_000;
 
 /// Returns a counter that changes with the hold activity of any worker thread of `group`.
 fn hold_activity(group: &NodeGroup) -> u32 {
@@ -99,6 +95,7 @@ impl NodeGroupRouter {
         let mut due = self.now() + settle_delay;
         let mut repaired_activity = last_activity;
         let mut pause_ends = self.now();
+        let mut thresholds = RepairThresholds { index_limit, kept: None };
 
         while !coordinator.is_replaced() {
             let quorum = coordinator.quorum();
@@ -113,7 +110,8 @@ impl NodeGroupRouter {
             last_topology = topology;
 
             let activity = hold_activity(group);
-            if activity.wrapping_sub(repaired_activity) >= MAX_UNREPAIRED_ACTIVITY
+            // Only a repair removes ended holds, which would fill the index in a long pause.
+            if activity.wrapping_sub(repaired_activity) as usize >= thresholds.changes()
                 && !mutant!("new-holds-keep-the-pause")
             {
                 pause_ends = self.now();
@@ -133,17 +131,19 @@ impl NodeGroupRouter {
                 let started = self.now();
                 let changes = self.routing.changes();
                 let mut nodes_read = 0;
+                let mut members_read = 0;
                 let repair = async {
                     let store = coordinator.hold_store(coordinator.key_prefix()).await?;
                     has_holds = store.names().next().is_some();
                     nodes_read = store.nodes().count();
-                    self.metrics().hold_index_entries(&group.name, store.index_size());
-                    store
-                        .repair(index_limit, |name| self.role_in_repair(group, name, changes))
-                        .await
+                    members_read = store.index_size();
+                    self.metrics().hold_index_entries(&group.name, members_read);
+                    store.repair(thresholds, |name| self.role_in_repair(group, name, changes)).await
                 };
                 let outcome = repair.await;
                 log_repair(group, &outcome);
+                let removed = outcome.as_ref().ok().map(|totals| totals.removed_members);
+                thresholds.kept = removed.map(|removed| members_read.saturating_sub(removed));
 
                 // A missing node needs no repeated repair. Its return starts one, and a hold that
                 // ends meanwhile gets its tombstone from the release.
@@ -151,9 +151,8 @@ impl NodeGroupRouter {
                     && (!has_holds || nodes_read >= voters.count());
                 let mut pause = RETRY_DELAY;
                 // Many proxies can cause the same activity together.
-                let was_quiet = |totals: HoldReplicationTotals| {
-                    totals.index_updates < MAX_UNREPAIRED_ACTIVITY as usize
-                };
+                let was_quiet =
+                    |totals: HoldReplicationTotals| totals.index_updates < thresholds.changes();
                 if outcome.is_ok_and(was_quiet) || mutant!("ended-holds-keep-the-pause") {
                     pause = pause.max(PAUSE_FACTOR * (self.now() - started));
                 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_engine::mutant;
-use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
+use redlockd_engine::operations::long_hold::{MAX_INDEX_SIZE, RepairThresholds};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
@@ -78,6 +78,7 @@ async fn repair_holds(
     nodes: (Quorum, NodeSet),
 ) -> Result<(), NodeErrorKind> {
     let store = HoldStore::open(links, env, key_prefix, nodes).await?;
-    store.repair(MAX_INDEX_SIZE, |_| GroupRoleInRepair::Undecided).await?;
+    let thresholds = RepairThresholds { index_limit: MAX_INDEX_SIZE, kept: None };
+    store.repair(thresholds, |_| GroupRoleInRepair::Undecided).await?;
     Ok(())
 }

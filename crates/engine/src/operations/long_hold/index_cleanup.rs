@@ -18,6 +18,15 @@ pub const MAX_INDEX_SIZE: usize = 100_000;
 /// Each is a sorted set member and its TTL in milliseconds. A TTL of zero removes the member.
 pub type IndexUpdate = Vec<(Arc<str>, u64)>;
 
+/// Returns the number of members by which `update` shrinks an index, apart from the overflow marker.
+#[doc(hidden)]
+pub fn removed_members(update: &IndexUpdate) -> usize {
+    let members = || update.iter().filter(|(member, _)| &**member != OVERFLOW_MARKER);
+    let removed = members().filter(|(_, ms)| *ms == 0).count();
+    let added = members().count() - removed;
+    removed.saturating_sub(added)
+}
+
 impl HoldIndex {
     /// Returns whether a node's index has more than half of `limit` members.
     pub fn needs_pruning(&self, limit: usize) -> bool {
@@ -123,5 +132,22 @@ impl LockValuesByNode<'_> {
         let mut update = vec![(tombstone.clone(), hold_ms.max(1))];
         update.extend(self.index.remove_tombstones(hash).filter(|(text, _)| *text != tombstone));
         Some(update)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replaced_tombstone_removes_no_member_and_the_marker_is_not_counted() {
+        let removed = |writes: &[(&str, u64)]| {
+            removed_members(&writes.iter().map(|(member, ms)| ((*member).into(), *ms)).collect())
+        };
+
+        assert_eq!(removed(&[("tombstone", 0), ("entry", 0)]), 2);
+        assert_eq!(removed(&[(OVERFLOW_MARKER, 9), ("tombstone", 0), ("entry", 0)]), 2);
+        assert_eq!(removed(&[("new tombstone", 9), ("tombstone", 0)]), 0);
+        assert_eq!(removed(&[("new tombstone", 9)]), 0);
     }
 }

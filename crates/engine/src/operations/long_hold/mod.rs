@@ -19,12 +19,14 @@ mod copy_comparison;
 mod index;
 mod index_cleanup;
 mod marker_deletion;
+mod repair_thresholds;
 mod replication_write;
 mod requester_metadata;
 
 pub use copy_comparison::LockValuesByNode;
 pub use index::{HoldIndex, is_tombstone};
-pub use index_cleanup::{IndexUpdate, MAX_INDEX_SIZE};
+pub use index_cleanup::{IndexUpdate, MAX_INDEX_SIZE, removed_members};
+pub use repair_thresholds::RepairThresholds;
 pub use replication_write::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
 pub use requester_metadata::HoldRequestMetadata;
 
