@@ -64,43 +64,60 @@ local function request_of(value)
   return string.sub(value, 1, 33)
 end
 
--- The indexes of the sets that this call has searched, by key and then by `request_of` or
--- `secret_of`. An index links the members for which that function returns the same text. Removed
--- members remain in it.
-local member_indexes = {}
+-- The sets that this call has searched, by key. `members` lists a set's members, including those that
+-- the call has since removed. `indexes` has an index for `request_of` or `secret_of`, which links the
+-- positions of the members for which that function returns the same text.
+local searched_sets = {}
 
-local function add_to_index(index, text, member)
-  if index.next[member] ~= nil then return end
-  index.next[member] = index.first[text] or false
-  index.first[text] = member
+-- The number of searches of one set that use no index. Building one costs about as much as these.
+local max_scans = 16
+
+-- Returns the members for which `part_of` returns `text`, last first.
+local function scan_members(set, part_of, text)
+  local members, find, found = set.members, string.find, {}
+  for at = #members, 1, -1 do
+    local member = members[at]
+    if find(member, text, 1, true) and part_of(member) == text then found[#found + 1] = member end
+  end
+  return found
+end
+
+-- Returns the result of `scan_members` from an index, to which it first adds the new members.
+local function look_up_members(set, part_of, text)
+  local index = set.indexes[part_of] or {last = {}, previous = {}}
+  set.indexes[part_of] = index
+  local members, last, previous, found = set.members, index.last, index.previous, {}
+  for at = #previous + 1, #members do
+    local part = part_of(members[at])
+    previous[at], last[part] = last[part] or false, at
+  end
+
+  local at = last[text]
+  while at do found[#found + 1], at = members[at], previous[at] end
+  return found
 end
 
 -- Returns an unexpired member for which `part_of` returns the same text as for `value`, and its TTL.
--- The optional `is_wanted(value, member)` must also hold. Reads the set only once per call, because
--- after an outage one batch can have hundreds of retries.
+-- The optional `is_wanted(value, member)` must also hold.
+--
+-- A set is ordered by expiry, so a search must read all of it. That happens only once per call,
+-- because after an outage one batch can have hundreds of retries.
 local function find_member(key, part_of, value, is_wanted)
-  member_indexes[key] = member_indexes[key] or {}
-  local index = member_indexes[key][part_of]
-  if not index then
-    index = {first = {}, next = {}}
-    for _, member in ipairs(call('ZRANGE', key, 0, -1)) do add_to_index(index, part_of(member), member) end
-    member_indexes[key][part_of] = index
-  end
+  local set = searched_sets[key] or {members = call('ZRANGE', key, 0, -1), indexes = {}, searches = 0}
+  searched_sets[key] = set
+  set.searches = set.searches + 1
 
-  local member = index.first[part_of(value)]
-  while member do
+  local search = set.searches <= max_scans and scan_members or look_up_members
+  for _, member in ipairs(search(set, part_of, part_of(value))) do
     local left = (not is_wanted or is_wanted(value, member)) and member_ttl(key, member)
     if left then return member, left end
-    member = index.next[member]
   end
 end
 
 -- Adds or extends a member. Its TTL is at least `before`, so it is never shortened.
 local function put_member(key, value, ms, before)
   call('ZADD', key, now + math.max(tonumber(ms), before or 0), value)
-  if member_indexes[key] then
-    for part_of, index in pairs(member_indexes[key]) do add_to_index(index, part_of(value), value) end
-  end
+  if searched_sets[key] then table.insert(searched_sets[key].members, value) end
   local ok, problem = pcall(expire_with_last_member, key)
   if ok then return end
   -- The Redis user may lack a command. A new set without an expiry would block the lock for good.

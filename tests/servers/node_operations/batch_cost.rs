@@ -42,7 +42,7 @@ fn command_count(node: &mut NodeUnderTest, command: &str) -> i64 {
 }
 
 #[tokio::test]
-async fn a_batch_of_retries_reads_each_member_once_per_index() {
+async fn a_batch_of_retries_reads_each_member_once() {
     for server in real_servers::servers() {
         let node = &mut NodeUnderTest::real(&server).await;
         node.call(&Vec::from_iter((1..=500).map(|request| acquire_shared_as(request, 1)))).await;
@@ -60,7 +60,7 @@ async fn a_batch_of_retries_reads_each_member_once_per_index() {
         }));
         node.call(&batch).await;
 
-        assert_eq!(command_count(node, "zrange"), 2, "one by request and one by secret");
+        assert_eq!(command_count(node, "zrange"), 1);
         assert!(command_count(node, "zscore") - lookups_before <= 3 * batch.len() as i64);
         let Reply::Other(lock) = node.one(inspect(KEY)).await else { panic!("the lock is free") };
         assert_eq!(lock.sharers, 550);
@@ -100,6 +100,28 @@ async fn a_search_sees_the_members_that_its_batch_has_changed() {
             query(1, 3),
         ];
         assert_eq!(slot_states(node, &batch).await, ["2", "0", "2", "0", "2"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_search_has_the_same_result_before_and_after_its_set_is_indexed() {
+    on_every_node(async |node| {
+        node.call(&[acquire_shared_as(1, 1)]).await;
+
+        // Each round makes four searches, and only the first searches of a call use no index.
+        let rounds = 2..=20;
+        let batch = Vec::from_iter(rounds.clone().flat_map(|request| {
+            [
+                query(1, request),
+                acquire_shared_as(request, 1),
+                acquire_shared_as(request, 2),
+                query(1, request),
+                release_shared(KEY, &request_value(request, 2, 1)),
+                query(1, request),
+            ]
+        }));
+        assert_eq!(slot_states(node, &batch).await, ["0", "2", "0"].repeat(rounds.count()));
     })
     .await;
 }
