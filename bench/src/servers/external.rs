@@ -29,9 +29,9 @@ pub struct ExternalServerArgs {
     /// and TLS files after `--`, as flags of `redlockd serve`
     #[arg(long, value_name = "URLS")]
     pub nodes: Vec<String>,
-    /// URL of the Redis server that issues the fencing tokens for --nodes [default: the nodes issue
-    /// them]
-    #[arg(long, value_name = "URL", requires = "nodes")]
+    /// URL of the Redis server that issues the fencing tokens for --nodes or --cluster URL
+    /// [default: the nodes issue them]
+    #[arg(long, value_name = "URL")]
     pub fencing_url: Option<String>,
     /// Prefix of the lock keys on the Redis servers in --nodes or --cluster
     #[arg(long, value_name = "TEXT", default_value = "lock:")]

@@ -192,8 +192,8 @@ fn check_node_list(
 fn check_counter(record: &MembershipRecord, launcher: &ProxyLauncher) -> Result<(), Error> {
     let difference = match (record.counter, &launcher.fencing_url) {
         (FencingCounterKind::Designated, None) => {
-            "with a counter server; pass it in --fencing-url if you use --nodes, or load the \
-             cluster's proxies with --server"
+            "with a counter server; pass it in --fencing-url, or load the cluster's proxies with \
+             --server"
         }
         (FencingCounterKind::Quorum, Some(_)) => "without a counter server; remove --fencing-url",
         _ => return Ok(()),

@@ -60,6 +60,18 @@ fn a_cluster_member_in_the_node_list_leads_to_the_cluster_flag() {
 }
 
 #[test]
+fn a_cluster_with_a_counter_server_needs_its_url() {
+    let cluster = RedisCluster::start(None, 3, 0, |_| Vec::new()).unwrap();
+    let counter = start_nodes(1);
+    let counter_flag = format!("--fencing-url {}", urls(&counter.nodes));
+    bootstrap(&cluster.url(), &counter_flag);
+
+    let flags = format!("--cluster {} {SHORT} --targets unary,stream", cluster.url());
+    Load::start(&flags).expect_failure("pass it in --fencing-url");
+    Load::start(&format!("{flags} {counter_flag}")).expect_success();
+}
+
+#[test]
 fn a_target_that_the_acl_denies_is_skipped_unless_it_was_requested() {
     let docs = include_str!("../../../docs/operations.md");
     let rule = |mark| docs.lines().find(|line| line.starts_with("ACL") && line.contains(mark));

@@ -36,8 +36,7 @@ pub struct ClusterArgs {
         long,
         value_name = "URL",
         conflicts_with_all = [
-            "nodes", "fencing_url", "start_nodes", "stop_node", "kill_node", "slow_node",
-            "fault_nodes"
+            "nodes", "start_nodes", "stop_node", "kill_node", "slow_node", "fault_nodes"
         ]
     )]
     cluster: Option<Option<String>>,
@@ -150,6 +149,10 @@ impl ClusterArgs {
                     external.check_confirmed(&seed.host, &seed.to_string())?;
                 }
                 return Ok(());
+            }
+            _ if external.fencing_url.is_some() && external.nodes.is_empty() => {
+                "--fencing-url needs the lock nodes of that counter server, because temporary ones \
+                 would write to it; pass them as --nodes or --cluster URL, or remove --fencing-url"
             }
             Some(None) if !external.server.is_empty() => {
                 "the proxies in --server cannot use a temporary cluster; pass their cluster's URL \

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use redlockd::proto::acquire_response::Outcome;
-use redlockd::proto::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse};
+use redlockd::proto::{
+    AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse, TokenRequirement,
+};
 use redlockd_cli::CliError;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -44,6 +46,7 @@ pub async fn wait_until_serving(
             .await
             .map_err(|_| format!("proxy {proxy} sent no response within {STARTUP_TIMEOUT:?}"))?;
         let Some(refusal) = outcome? else { return Ok(()) };
+        let refusal = without_token_advice(refusal);
         if !is_temporary(&refusal) || started.elapsed() > STARTUP_TIMEOUT {
             return Err(explain(proxy, refusal));
         }
@@ -79,6 +82,16 @@ fn is_temporary(status: &Status) -> bool {
         )
 }
 
+/// Removes the proxy's advice to do without a fencing token, which a load test always needs. That
+/// advice is the last sentence of its line.
+fn without_token_advice(status: Status) -> Status {
+    let advice = TokenRequirement::BestEffort.as_str_name();
+    let Some((before, after)) = status.message().split_once(advice) else { return status };
+    let problem = before.rsplit_once(". ").map_or(before, |(problem, _)| problem);
+    let diagnostics = after.find('\n').map_or("", |start| &after[start..]);
+    Status::new(status.code(), format!("{problem}{diagnostics}"))
+}
+
 fn explain(proxy: &ServerAddress, status: Status) -> Error {
     let remedy = match status.code() {
         Code::Unauthenticated => "; check --token-file, or --cert-file and --key-file",
@@ -86,4 +99,21 @@ fn explain(proxy: &ServerAddress, status: Status) -> Error {
         _ => "",
     };
     format!("cannot acquire a lock at {proxy}: {}{remedy}", CliError::from(status)).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_counter_is_reported_without_the_advice_to_skip_the_token() {
+        let refusal = Status::unavailable(
+            "no fencing token: the counter has failed. Use TOKEN_REQUIREMENT_BEST_EFFORT if a lock \
+             without a token is acceptable\n  10.0.0.7:6379: connection refused",
+        );
+        assert_eq!(
+            without_token_advice(refusal).message(),
+            "no fencing token: the counter has failed\n  10.0.0.7:6379: connection refused"
+        );
+    }
 }
