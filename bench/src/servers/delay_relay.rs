@@ -55,6 +55,15 @@ fn connect(client: TcpStream, server: SocketAddr, delay: Duration) -> io::Result
 /// Copies data in one direction. Reading continues during the delay, as on a real network.
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
     to.set_nodelay(true)?;
+    if delay.is_zero() {
+        // Waking a second thread would be a delay of its own.
+        thread::spawn(move || {
+            drop(io::copy(&mut from, &mut to));
+            drop(to.shutdown(Shutdown::Both));
+        });
+        return Ok(());
+    }
+
     let (sender, chunks) = mpsc::channel::<(Instant, Vec<u8>)>();
 
     thread::spawn(move || {
