@@ -1,8 +1,8 @@
 //! Random runs in which an operator ends quarantines (`docs/design/protocol/recovery.md`, "Ending a
 //! quarantine").
 //!
-//! A lock may be granted twice only after the command, and only if no running node stored it then.
-//! If a fault hides a node from the proxy, it is enough that a quorum lacked it. Tokens must increase.
+//! A lock may be granted twice only after the command, and only if no node that the proxy could reach
+//! stored it then. Tokens must increase.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,9 @@ use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use redlockd_cluster::groups::QuarantineEndError;
+use redlockd_cluster::node::link::operation_queue::Reachability;
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_engine::quorum::node_incarnation::NodeSet;
 
 use crate::availability::{Job, require_all_votes, violate};
 use crate::deployments::{keep_safety_violations, pick};
@@ -35,8 +37,8 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time after which the command line gives up, as it must at a killed proxy.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The time that a proxy may need to use a server again after a fault.
-const RECONNECT_TIME: Duration = Duration::from_secs(3);
+/// The interval at which a run records which nodes the proxy can reach during the command.
+const REACHABILITY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The lead of the tokens over the clock that the command tolerates, in microseconds.
 const MAX_TOKEN_LEAD_US: u64 = 2_900_000;
@@ -91,26 +93,17 @@ struct Log {
 struct Command {
     sent: RunTime,
     answered: RunTime,
-    /// The locks of each node when the command was sent, and when it was answered.
-    nodes: Vec<[StoredLocks; 2]>,
-}
-
-struct StoredLocks {
-    is_running: bool,
-    values: BTreeSet<String>,
+    /// The lock values of each node when the command was sent, and when it was answered.
+    nodes: Vec<[BTreeSet<String>; 2]>,
+    /// The nodes that the proxy could not reach at some time during the command.
+    unreachable: NodeSet,
 }
 
 impl Command {
-    /// Counts the nodes that store `value` throughout. Stopped nodes count unless `must_run`.
-    fn copies(&self, value: &str, must_run: bool) -> usize {
-        let stores = |it: &StoredLocks| it.values.contains(value) && (it.is_running || !must_run);
-        self.nodes.iter().filter(|readings| readings.iter().all(stores)).count()
-    }
-
-    /// Returns whether a fault may have hidden a running node from the proxy.
-    fn is_disturbed(&self, history: &History) -> bool {
-        let mut faults = history.faults.iter().filter(|fault| !fault.what.starts_with("killed"));
-        faults.any(|fault| fault.from <= self.answered && self.sent <= fault.until + RECONNECT_TIME)
+    /// Returns the nodes that store `value` throughout.
+    fn copies(&self, value: &str) -> Vec<usize> {
+        let stores = |node: &usize| self.nodes[*node].iter().all(|values| values.contains(value));
+        (0..self.nodes.len()).filter(stores).collect()
     }
 }
 
@@ -121,16 +114,16 @@ fn excuse_lost_locks(judged: &mut RunResult, log: &Log, nodes: usize) {
 
     let mut history = History { leases: judged.history.leases.clone(), ..History::default() };
     for command in &log.commands {
-        let is_disturbed = command.is_disturbed(&judged.history);
         for (id, value) in &log.values {
             let lease = &mut history.leases[*id];
             let Some(held) = &mut lease.held else { continue };
-            let is_in_every_quorum = 2 * command.copies(value, false) >= nodes;
-            if lease.not_before > command.answered || is_in_every_quorum {
+            let copies = command.copies(value);
+            let is_in_every_quorum = 2 * copies.len() >= nodes;
+            if lease.not_before > command.sent || is_in_every_quorum {
                 continue;
             }
 
-            if is_disturbed || command.copies(value, true) == 0 {
+            if copies.iter().all(|node| command.unreachable.has(*node)) {
                 held.until = held.until.min(command.sent);
             } else if held.until > command.answered {
                 judged.events.insert(PROTECTED.to_owned());
@@ -339,8 +332,20 @@ impl Run<'_> {
             proxy.gate.wait_until_running(shared.time).await;
             proxy.coordinator.weakest().end_quarantine().await
         };
+        let mut unreachable = NodeSet::default();
+        let record_reachability = async {
+            loop {
+                for (node, server) in proxy.coordinator.weakest().nodes().iter().enumerate() {
+                    if !matches!(server.status.reach, Reachability::Up) {
+                        unreachable = unreachable.with(node);
+                    }
+                }
+                shared.sleep(REACHABILITY_INTERVAL).await;
+            }
+        };
         let result = tokio::select! {
             biased;
+            result = record_reachability => result,
             result = call => result,
             () = shared.sleep(COMMAND_TIMEOUT) => Err(QuarantineEndError::TimedOut),
         };
@@ -348,7 +353,7 @@ impl Run<'_> {
 
         match &result {
             Ok(nodes) if nodes.is_empty() => return true,
-            Err(QuarantineEndError::TooFewNodes(_)) => {
+            Err(QuarantineEndError::TooFewNodes(_) | QuarantineEndError::Outvoted(_)) => {
                 shared.state().events.insert(REFUSED.to_owned());
                 return false;
             }
@@ -357,12 +362,13 @@ impl Run<'_> {
         }
 
         let nodes = before.into_iter().zip(self.stored_locks()).map(Into::into).collect();
-        self.log.borrow_mut().commands.push(Command { sent, answered: shared.now(), nodes });
+        let command = Command { sent, answered: shared.now(), nodes, unreachable };
+        self.log.borrow_mut().commands.push(command);
         result.is_ok()
     }
 
     /// Reads the locks on each node's current server.
-    fn stored_locks(&self) -> Vec<StoredLocks> {
+    fn stored_locks(&self) -> Vec<BTreeSet<String>> {
         let nodes = self.world.size.nodes;
         let first = if self.log.borrow().has_failed_over { nodes + 1 } else { 0 };
         let now = self.world.shared.now();
@@ -372,7 +378,7 @@ impl Run<'_> {
             let keys = host.server.keys(host.wall_clock(now)).into_iter();
             let locks = keys.filter(|(key, ..)| key.starts_with("lock:"));
             let values = locks.filter_map(|(_, value, _)| String::from_utf8(value?).ok()).collect();
-            stored.push(StoredLocks { is_running: host.up, values });
+            stored.push(values);
         }
         stored
     }

@@ -34,6 +34,7 @@ impl Api {
 
         let nodes = group.end_quarantine().await.map_err(|error| match error {
             QuarantineEndError::TooFewNodes(blockers) => too_few_nodes(group, &blockers),
+            QuarantineEndError::Outvoted(blockers) => outvoted(group, &blockers),
             QuarantineEndError::TimedOut => timed_out(),
         })?;
 
@@ -44,6 +45,26 @@ impl Api {
 }
 
 fn too_few_nodes(group: &NodeGroup, blockers: &[(NodeIndex, ResumptionBlocker)]) -> ApiError {
+    let quorum = group.quorum();
+    let message = format!(
+        "too few nodes can resume for a quorum of {} out of {}; nothing was changed",
+        quorum.size(),
+        quorum.listed()
+    );
+    refusal(message, group, blockers)
+}
+
+fn outvoted(group: &NodeGroup, blockers: &[(NodeIndex, ResumptionBlocker)]) -> ApiError {
+    let message = "the nodes below cannot resume yet, and may store locks that the others have \
+        lost; nothing was changed. Wait for these nodes, or stop them to give up those locks";
+    refusal(message.to_owned(), group, blockers)
+}
+
+fn refusal(
+    mut message: String,
+    group: &NodeGroup,
+    blockers: &[(NodeIndex, ResumptionBlocker)],
+) -> ApiError {
     let names = group.node_names();
     let describe = |(node, blocker): &(NodeIndex, ResumptionBlocker)| {
         let name = &names[*node];
@@ -51,12 +72,6 @@ fn too_few_nodes(group: &NodeGroup, blockers: &[(NodeIndex, ResumptionBlocker)])
     };
     let diagnostics: Vec<_> = blockers.iter().map(describe).collect();
 
-    let quorum = group.quorum();
-    let mut message = format!(
-        "too few nodes can resume for a quorum of {} out of {}; nothing was changed",
-        quorum.size(),
-        quorum.listed()
-    );
     node_diagnostics::append_lines(&mut message, &diagnostics, usize::MAX);
     ApiError::new(ErrorCode::FailedPrecondition, message)
 }
@@ -64,6 +79,7 @@ fn too_few_nodes(group: &NodeGroup, blockers: &[(NodeIndex, ResumptionBlocker)])
 fn describe_blocker(blocker: &ResumptionBlocker, group: &str, node: &str) -> String {
     let wait = match blocker {
         ResumptionBlocker::Unreachable => return "unreachable; start its server".to_owned(),
+        ResumptionBlocker::Loading => return "the server is loading its data from disk".to_owned(),
         ResumptionBlocker::Status(status) => return status.describe(node),
         ResumptionBlocker::OldServer(Some(left)) => format!("in {}", format_duration(*left)),
         ResumptionBlocker::OldServer(None) => "when more nodes are reachable".to_owned(),

@@ -238,10 +238,10 @@ impl MembershipView {
         let superseded_for =
             known.process().superseded_since.map(|since| now.saturating_sub(since));
         let should_rejoin = superseded_for.is_some_and(|time| time >= self.rejoin_delay(node));
-        if self.may_have_lost_data(node, record)
-            || should_rejoin
-            || self.must_restart_recovery(node)
-        {
+        if self.may_have_lost_data(node, record) {
+            return Some(Transition::StartRecovery(reason_after_restart(record)));
+        }
+        if should_rejoin || self.must_restart_recovery(node) {
             return Some(Transition::StartRecovery(RecoveryReason::Restarted));
         }
         if let Some(step) = self.clocks.step(node) {
@@ -351,12 +351,24 @@ impl MembershipView {
             Phase::Recovering(RecoveryReason::Clock) => "quarantined",
             Phase::Recovering(_) if self.seems_new(node) => "bootstrapping",
             Phase::Recovering(_) if self.can_resync(node) => "recovering",
-            Phase::Recovering(_) if self.resumes() || self.is_quarantine_ended(node) => "resuming",
+            Phase::Recovering(_) if self.resumes() || self.is_command_in_effect(node) => "resuming",
             Phase::Recovering(_) => "quarantined",
             Phase::Superseded => "superseded",
             Phase::Reconfiguring => "reconfiguring",
             Phase::Standby => "standby",
             Phase::Unfit(_) => "unfit",
         }
+    }
+}
+
+/// Returns the reason of the recovery that replaces `record` after a restart, failover or eviction.
+///
+/// A node that was found empty lacks its locks until it is admitted, however often it restarts.
+fn reason_after_restart(record: &MembershipRecord) -> RecoveryReason {
+    let is_empty = record.joining.as_ref().is_some_and(|it| it.because == RecoveryReason::Missing);
+    if is_empty && *record.run_id != *EVICTED {
+        RecoveryReason::Missing
+    } else {
+        RecoveryReason::Restarted
     }
 }

@@ -1,5 +1,8 @@
 //! Tests `redlockd nodes end-quarantine`. Every quarantine here outlasts the test's timeout.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
 use serde_json::Value;
 
 use super::full_cache::{evict_a_cache_key, start_caches};
@@ -102,6 +105,49 @@ async fn a_lock_that_only_one_node_still_stores_is_not_granted_again() {
         contended(&mut proxy.client().await, long_lease("held")).await;
         assert!(cluster.nodes[1].pttl("held").is_some(), "the second node was not resynced");
     }
+}
+
+#[tokio::test]
+async fn the_command_waits_for_a_loading_node_that_empty_nodes_would_outvote() {
+    let mut nodes = durable_nodes(2);
+    // The third node loads one key in 50 ms, and replies meanwhile.
+    let slow = ["--key-load-delay", "50000", "--loading-process-events-interval-bytes", "1024"];
+    nodes.push(Redis::start(&slow));
+    let Deployment { mut cluster, proxy } =
+        Deployment::on(nodes).patient().named_nodes().start().await;
+    hold_on_first(3, &cluster, &proxy, "held").await;
+
+    let fill = "for n = 1, 400 do redis.call('SET', n, string.rep('x', 1024)) end";
+    cluster.nodes[2].cli(&["CONFIG", "SET", "rdbcompression", "no"]);
+    cluster.nodes[2].cli(&["EVAL", fill, "0"]);
+    cluster.nodes[2].cli(&["SAVE"]);
+    cluster.nodes.iter_mut().for_each(Redis::kill);
+    cluster.nodes[..2].iter_mut().for_each(Redis::restart_empty);
+    wait_for_quarantines(&proxy, 0..2).await;
+
+    // `restart` returns only when the server has loaded its data.
+    let address = cluster.nodes[2].address();
+    let refused = std::thread::scope(|scope| {
+        let operator = scope.spawn(|| {
+            let started = std::time::Instant::now();
+            while !run(&proxy, &["nodes"]).stdout.contains("loading") {
+                assert!(started.elapsed() < TEST_TIMEOUT, "the proxy has missed the load");
+            }
+            let refused = run(&proxy, &COMMAND);
+            let mut server = TcpStream::connect(address).unwrap();
+            server.write_all(b"CONFIG SET key-load-delay 0\r\n").unwrap();
+            server.read_exact(&mut [0]).unwrap();
+            refused
+        });
+        cluster.nodes[2].restart();
+        operator.join().unwrap()
+    });
+    assert_eq!(refused.code, 1, "{}", refused.stderr);
+    assert_contains(&refused.stderr, &["nothing was changed", "n3: the server is loading"]);
+
+    wait_for_quarantine(&proxy, 2).await;
+    assert!(end_quarantine(&proxy).await.contains(&"n3".to_owned()));
+    assert_not_granted(&proxy, "held").await;
 }
 
 #[tokio::test]

@@ -2,21 +2,22 @@
 //!
 //! See `docs/design/protocol/recovery.md`, "Ending a quarantine".
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use super::state::EndedQuarantine;
 use crate::membership::phase::Phase;
 use crate::membership::{MembershipView, VoteStatus};
 use crate::nodes::membership_record::{FencingCounterKind, RecordedRecovery, RecoveryReason};
 use crate::quorum::NodeIndex;
+use crate::quorum::node_incarnation::NodeSet;
 
 /// The age that a recovery must have before its node resumes beside a counter server, in
 /// milliseconds. It lets the clock pass the last three token blocks, which may all be lost.
 const TOKEN_BLOCK_WAIT_MS: u64 = 3_000;
 
-/// The nodes that complete a quorum by resuming, each with the ID of its recovery.
+/// The nodes that complete a quorum by resuming, each with its recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct QuarantineEnd(Vec<(NodeIndex, Arc<str>)>);
+pub struct QuarantineEnd(Vec<(NodeIndex, RecordedRecovery)>);
 
 impl QuarantineEnd {
     /// Returns the nodes that resume. There are none if a quorum needs no resumption.
@@ -30,6 +31,8 @@ impl QuarantineEnd {
 pub enum ResumptionBlocker {
     /// The proxy cannot reach the node.
     Unreachable,
+    /// The node's server is loading its data from disk.
+    Loading,
     /// The node's old server may still grant locks. Contains the remaining delay, or `None` if it
     /// lasts until more nodes are reachable.
     OldServer(Option<Duration>),
@@ -56,8 +59,8 @@ impl MembershipView {
 
         // Empty nodes come last, or they would outvote a node that still stores a lock. The names
         // make all proxies choose the same nodes.
-        candidates.sort_by_key(|(node, recovery)| {
-            let mut is_empty = recovery.because == RecoveryReason::Missing;
+        candidates.sort_by_key(|(node, _)| {
+            let mut is_empty = self.is_empty(*node);
             let mut was_empty = self.nodes[*node].recovery.was_empty();
             if mutant!("command-prefers-no-node") {
                 (is_empty, was_empty) = (false, false);
@@ -75,19 +78,58 @@ impl MembershipView {
 
         // The second of two nodes can be resynced without a quorum.
         candidates.retain(|(node, _)| !self.can_resync(*node));
-        let recoveries = candidates.into_iter().map(|(node, it)| (node, it.mark.clone()));
+        let recoveries = candidates.into_iter().map(|(node, it)| (node, it.clone()));
         Some(QuarantineEnd(recoveries.collect()))
     }
 
-    /// Returns the listed nodes that neither vote nor can resume.
+    /// Returns the listed nodes that neither vote nor can resume. The servers of `loading` are
+    /// loading their data.
     #[doc(hidden)]
-    pub fn resumption_blockers(&self, now: Duration) -> Vec<(NodeIndex, ResumptionBlocker)> {
+    pub fn resumption_blockers(
+        &self,
+        loading: NodeSet,
+        now: Duration,
+    ) -> Vec<(NodeIndex, ResumptionBlocker)> {
         let quorum = self.list_quorum();
         let votes = |node| self.voters_in(quorum).any(|voter| voter == node);
+        let blocker = |node| match self.resumable_recovery(node, now).err()? {
+            ResumptionBlocker::Unreachable if loading.has(node) => Some(ResumptionBlocker::Loading),
+            blocker => Some(blocker),
+        };
         self.members()
             .filter(|node| !votes(*node))
-            .filter_map(|node| Some((node, self.resumable_recovery(node, now).err()?)))
+            .filter_map(|node| Some((node, blocker(node)?)))
             .collect()
+    }
+
+    /// Returns whether `plan` could grant a lock again that `node` stores, although that node is
+    /// running and can resume later.
+    ///
+    /// A quorum without an empty node stores every lock that a quorum has granted.
+    #[doc(hidden)]
+    pub fn outvotes(
+        &self,
+        plan: &QuarantineEnd,
+        node: NodeIndex,
+        blocker: &ResumptionBlocker,
+    ) -> bool {
+        let lacks_locks = |node| self.is_empty(node) || self.nodes[node].recovery.was_empty();
+        let may_add_locks = match blocker {
+            ResumptionBlocker::Loading => true,
+            // Waiting does not help these nodes.
+            ResumptionBlocker::Unreachable | ResumptionBlocker::Status(VoteStatus::Foreign(_)) => {
+                false
+            }
+            ResumptionBlocker::OldServer(_) | ResumptionBlocker::Status(_) => !lacks_locks(node),
+        };
+        may_add_locks && plan.nodes().any(lacks_locks)
+    }
+
+    fn is_empty(&self, node: NodeIndex) -> bool {
+        matches!(
+            self.phase(node),
+            Phase::LostData(RecoveryReason::Missing) | Phase::Recovering(RecoveryReason::Missing)
+        )
     }
 
     fn resumable_recovery(
@@ -122,15 +164,20 @@ impl MembershipView {
     /// Lets the nodes of `plan` resume, if they can start to before `deadline`.
     #[doc(hidden)]
     pub fn end_quarantine(&mut self, plan: &QuarantineEnd, deadline: Duration) {
+        let quarantine_ms = self.quarantine_ms();
         for (node, known) in self.nodes.iter_mut().enumerate() {
             let chosen = plan.0.iter().find(|(other, _)| *other == node);
-            known.recovery.end_quarantine(chosen.map(|(_, id)| id.clone()), deadline);
+            known.recovery.end_quarantine(chosen.map(|(_, recovery)| EndedQuarantine {
+                recovery_id: recovery.mark.clone(),
+                deadline,
+                regular_end_ms: recovery.since_ms.saturating_add(quarantine_ms),
+            }));
         }
     }
 
     /// Returns whether an operator has ended the quarantine of the node's current recovery.
     pub(in crate::membership) fn is_quarantine_ended(&self, node: NodeIndex) -> bool {
-        let ended_id = self.nodes[node].recovery.ended_id();
+        let ended_id = self.nodes[node].recovery.ended().map(|ended| &ended.recovery_id);
         if mutant!("command-covers-later-losses") {
             return ended_id.is_some() && self.recovery_of(node).is_some();
         }
@@ -139,10 +186,15 @@ impl MembershipView {
 
     /// Returns whether an operator's command lets the node start its resumption now.
     pub(in crate::membership) fn resumes_by_command(&self, node: NodeIndex) -> bool {
+        self.is_command_in_effect(node) && !self.awaits_token_blocks(node)
+    }
+
+    /// Returns whether an operator has ended the node's quarantine, and the command has not timed
+    /// out.
+    pub(in crate::membership) fn is_command_in_effect(&self, node: NodeIndex) -> bool {
         let known = &self.nodes[node];
         self.is_quarantine_ended(node)
-            && known.last_reply_at() < known.recovery.end_deadline()
-            && !self.awaits_token_blocks(node)
+            && known.recovery.ended().is_some_and(|ended| known.last_reply_at() < ended.deadline)
     }
 
     /// Returns whether a lost token block may still be ahead of the node's clock.

@@ -150,8 +150,10 @@ impl ResumptionDetector {
     }
 }
 
-/// Returns whether an operator has ended, at this proxy, the quarantine of the node's incarnation.
+/// Returns whether the node votes early, because an operator has ended its quarantine at this proxy.
 fn has_resumed_by_command(view: &MembershipView, node: NodeIndex) -> bool {
-    let ended = view.nodes[node].recovery.ended_id().and_then(|id| IncarnationId::parse(id));
-    view.record(node).is_some_and(|record| ended == Some(record.id))
+    let Some(ended) = view.nodes[node].recovery.ended() else { return false };
+    let incarnation = IncarnationId::parse(&ended.recovery_id);
+    view.record(node).is_some_and(|record| incarnation == Some(record.id))
+        && view.now_ms(node, view.last_reply()) < ended.regular_end_ms
 }

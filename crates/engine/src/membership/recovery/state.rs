@@ -20,10 +20,17 @@ pub(in crate::membership) struct RecoveryState {
     ///
     /// That command confirms that the node's old server is stopped.
     confirmed_id: Option<Arc<str>>,
-    /// The ID of the recovery whose quarantine an operator has ended with `nodes end-quarantine`.
-    ended_id: Option<Arc<str>>,
-    /// The time from which that command starts no resumption.
-    end_deadline: Duration,
+    ended: Option<EndedQuarantine>,
+}
+
+/// A quarantine that an operator has ended with `nodes end-quarantine`.
+#[derive(Clone, Debug)]
+pub(super) struct EndedQuarantine {
+    pub(super) recovery_id: Arc<str>,
+    /// The time from which the command starts no resumption.
+    pub(super) deadline: Duration,
+    /// The end of the quarantine without the command, in Unix milliseconds on the node's clock.
+    pub(super) regular_end_ms: u64,
 }
 
 /// The state that lasts until the node's record shows no recovery.
@@ -35,7 +42,8 @@ struct RunningRecovery {
     owned_id: Option<Arc<str>>,
     /// The number of locks read so far from healthy nodes for this node's recovery.
     locks_read: u64,
-    /// Whether the node was found empty. Its record no longer shows that after a further restart.
+    /// Whether the node was found empty. Its record no longer shows that after an eviction, or
+    /// after a proxy older than 0.1.8 has recorded a further restart.
     was_empty: bool,
 }
 
@@ -96,21 +104,16 @@ impl RecoveryState {
         self.confirmed_id = recovery_id;
     }
 
-    pub(super) fn end_quarantine(&mut self, recovery_id: Option<Arc<str>>, deadline: Duration) {
-        self.ended_id = recovery_id;
-        self.end_deadline = deadline;
+    pub(super) fn end_quarantine(&mut self, ended: Option<EndedQuarantine>) {
+        self.ended = ended;
     }
 
     pub(super) fn was_empty(&self) -> bool {
         self.running.was_empty
     }
 
-    pub(super) fn ended_id(&self) -> Option<&Arc<str>> {
-        self.ended_id.as_ref()
-    }
-
-    pub(super) fn end_deadline(&self) -> Duration {
-        self.end_deadline
+    pub(super) fn ended(&self) -> Option<&EndedQuarantine> {
+        self.ended.as_ref()
     }
 
     pub(in crate::membership) fn is_owned(&self, joining: &RecordedRecovery) -> bool {

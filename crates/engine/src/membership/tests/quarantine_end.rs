@@ -93,7 +93,15 @@ impl Incident {
     }
 
     fn blockers(&self) -> Vec<(NodeIndex, ResumptionBlocker)> {
-        self.world.members.resumption_blockers(self.world.now)
+        self.world.members.resumption_blockers(NodeSet::default(), self.world.now)
+    }
+
+    /// Returns the running nodes whose locks the command would lose.
+    fn outvoted(&self, loading: NodeSet) -> Vec<NodeIndex> {
+        let TestCluster { members, now, .. } = &self.world;
+        let plan = members.plan_quarantine_end(*now).unwrap();
+        let blockers = members.resumption_blockers(loading, *now).into_iter();
+        blockers.filter(|(node, it)| members.outvotes(&plan, *node, it)).map(|it| it.0).collect()
     }
 
     fn admit(&mut self, nodes: &[NodeIndex]) {
@@ -156,6 +164,34 @@ fn an_emptied_node_comes_last_after_a_further_restart() {
     incident.wait(Duration::ZERO);
     incident.wait(BLOCK_WAIT);
     assert_eq!(incident.end_quarantine(), Some(vec![2, 0]));
+
+    // The records show it to a proxy that starts later.
+    let is_missing = |node: NodeIndex| incident.world.texts[node].contains("because=missing");
+    assert_eq!([0, 1, 2].map(is_missing), [true, true, false]);
+}
+
+#[test]
+fn only_an_empty_node_outvotes_a_server_that_is_loading() {
+    let loading = NodeSet::default().with(2);
+    let with_empty_node = Incident::new(&[RestartsEmpty, Restarts, Stops]);
+    assert_eq!(with_empty_node.outvoted(loading), [2]);
+    assert_eq!(with_empty_node.outvoted(NodeSet::default()), []);
+
+    assert_eq!(Incident::new(&[Restarts, Restarts, Stops]).outvoted(loading), []);
+}
+
+#[test]
+fn a_promoted_replica_is_outvoted_within_the_margin_unless_it_is_empty() {
+    for (fate, outvoted) in [(Restarts, vec![2]), (RestartsEmpty, vec![])] {
+        let mut incident = Incident::new(&[RestartsEmpty, RestartsEmpty, Survives]);
+        incident.inflict(2, fate);
+        let TestCluster { members, now, .. } = &mut incident.world;
+        members.on_connected(2, "replica".into(), replication("s", true), *now);
+        incident.wait(Duration::ZERO);
+
+        assert!(matches!(incident.blockers()[..], [(2, ResumptionBlocker::OldServer(_))]));
+        assert_eq!(incident.outvoted(NodeSet::default()), outvoted);
+    }
 }
 
 #[test]
@@ -226,6 +262,12 @@ fn a_served_quarantine_and_a_possible_resync_are_not_reported() {
     served.wait(quarantine());
     served.admit(&[0, 1, 2]);
     assert_eq!(served.reported, []);
+
+    let mut timed_out = Incident::new(&[Restarts, Restarts, Restarts]);
+    timed_out.end_quarantine();
+    timed_out.wait(quarantine());
+    timed_out.admit(&[0, 1, 2]);
+    assert_eq!(timed_out.reported, []);
 
     // Another proxy may reach the third node.
     let mut resynced = Incident::new(&[RestartsEmpty, Survives, Stops]);
