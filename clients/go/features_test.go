@@ -90,17 +90,6 @@ func TestFeatures(t *testing.T) {
 }
 
 var features = map[string]func(pair){
-	"lock types": func(p pair) {
-		p.lock(background, "//tree", options{Subtree: true})
-		p.expectFree("//tree/leaf", options{}, false)
-		p.expectFree("//trees", options{}, true)
-		p.lock(background, "first", options{And: []string{"second"}})
-		p.expectFree("second", options{Shared: true}, false)
-		p.lock(background, "slots", options{Slots: 2})
-		p.expectFree("slots", options{Slots: 2}, true)
-		p.lock(background, "slots", options{Slots: 2})
-		p.expectFree("slots", options{Slots: 2}, false)
-	},
 	"an unreferenced lease stays held": func(p pair) {
 		p.lock(background, "dropped", options{TTL: 6 * time.Second})
 		runtime.GC()
@@ -131,39 +120,18 @@ var features = map[string]func(pair){
 			p.Errorf("%v, with a hold of %v", err, contended.HoldLeft)
 		}
 	},
-	"maximum hold": func(p pair) {
-		held, _ := p.lock(background, "limited", options{TTL: 5 * time.Minute, AtMostFor: time.Second})
-		_, _, err := p.other.Lock(background, "limited", options{Wait: time.Minute})
-		if err != nil || held.Err() == nil {
-			p.Errorf("expected a signal and then a grant to the waiter, got %v", err)
-		}
-	},
-	"downgrade": func(p pair) {
-		_, lease := p.lock(background, "downgraded", options{TTL: 6 * time.Second})
-		p.expectFree("downgraded", options{Shared: true}, false)
-		p.succeeds(lease.Downgrade(background))
-		time.Sleep(7 * time.Second)
-		p.expectFree("downgraded", options{Shared: true}, true)
-		p.expectFree("downgraded", options{}, false)
-		p.succeeds(lease.Release())
-		p.expectFree("downgraded", options{}, true)
-		expectError[*redlockd.Lost](p, lease.Downgrade(background))
-	},
-	"detach and attach": func(p pair) {
-		_, lease := p.lock(background, "passed", options{TTL: 6 * time.Second})
+	"an attached lease has its name, and cannot be downgraded after its release": func(p pair) {
+		_, lease := p.lock(background, "passed", options{TTL: time.Minute})
 		lockID, err := lease.Detach()
 		p.succeeds(err)
 		p.succeeds(lease.Release())
-		_, attached, err := p.other.Attach(background, lockID, options{TTL: 6 * time.Second})
+		_, attached, err := p.other.Attach(background, lockID, options{TTL: time.Minute})
 		p.succeeds(err)
-		if attached.Name() != "passed" || attached.Token() != lease.Token() {
-			p.Errorf("attached %v with token %d", attached, attached.Token())
+		if attached.Name() != "passed" {
+			p.Errorf("attached the %v", attached)
 		}
-		time.Sleep(7 * time.Second)
-		p.expectFree("passed", options{}, false)
 		p.succeeds(attached.Release())
-		_, _, err = p.other.Attach(background, lockID, options{})
-		expectError[*redlockd.Lost](p, err)
+		expectError[*redlockd.Lost](p, attached.Downgrade(background))
 	},
 	"nested leases": func(p pair) {
 		nested := options{Reentrant: true}

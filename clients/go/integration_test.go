@@ -21,61 +21,6 @@ import (
 
 // Integration tests against real proxies and nodes.
 
-func TestALockIsHeldRenewedAndHandedOver(t *testing.T) {
-	t.Parallel()
-	cluster := testcluster.Start(t)
-	client, other := connect(t, cluster.URL), connect(t, cluster.URL)
-	_, lease := mustLock(t, client, Options{TTL: 6 * time.Second, Wait: time.Minute, Owner: "the first"})
-	first := expiryOf(lease)
-	testcluster.Until(t, "the first expiry time", func() bool { return now() > first })
-	if !lease.IsValid() {
-		t.Fatal(lease.Err())
-	}
-	_, _, err := other.Lock(context.Background(), "a", Options{})
-	var contended *Contended
-	if !errors.As(err, &contended) || contended.Owner != "the first" || contended.Name != "a" || contended.RetryAfter <= 0 {
-		t.Fatalf("%#v", err)
-	}
-	time.AfterFunc(100*time.Millisecond, func() {
-		if err := lease.Release(); err != nil {
-			t.Error(err)
-		}
-	})
-	_, next := mustLock(t, other, Options{Wait: time.Minute})
-	if next.Token() <= lease.Token() {
-		t.Errorf("token %d after %d", next.Token(), lease.Token())
-	}
-	if lease.IsValid() || lease.Err() != nil {
-		t.Errorf("after its release: %v, %v", lease.IsValid(), lease.Err())
-	}
-}
-
-func TestSlotsAndAtMostEvery(t *testing.T) {
-	t.Parallel()
-	client := connect(t, testcluster.Start(t).URL)
-	slots := make(map[int]bool)
-	for i := 0; i < 2; i++ {
-		_, lease := mustLock(t, client, Options{Slots: 2})
-		slots[lease.Slot()] = true
-	}
-	if _, _, err := client.Lock(context.Background(), "a", Options{Slots: 2}); err == nil || !slots[0] || !slots[1] {
-		t.Errorf("%v, with slots %v", err, slots)
-	}
-	broken := errors.New("broken")
-	runs := 0
-	work := func(outcome error) error {
-		return client.Do(context.Background(), "b", Options{AtMostEvery: time.Minute}, func(context.Context, *Lease) error {
-			runs++
-			return outcome
-		})
-	}
-	var contended *Contended
-	first, second, third := work(broken), work(nil), work(nil)
-	if first != broken || second != nil || !errors.As(third, &contended) || runs != 2 {
-		t.Errorf("%v, %v, %v; %d runs", first, second, third, runs)
-	}
-}
-
 func TestInvalidOptionsAreRejected(t *testing.T) {
 	t.Parallel()
 	client := connect(t, testcluster.Start(t).URL)
@@ -184,44 +129,6 @@ func TestCloseAfterAThousandLeasesLeaksNoGoroutines(t *testing.T) {
 	client.Close()
 	<-waiting.Done()
 	testcluster.Until(t, "all goroutines to end", func() bool { return runtime.NumGoroutine() <= before })
-}
-
-func TestLeadElectsOneLeaderAtATime(t *testing.T) {
-	t.Parallel()
-	cluster := testcluster.Start(t)
-	leads := make(chan string)
-	stops := make(map[string]context.CancelFunc)
-	ended := make(chan error)
-	for _, name := range []string{"a", "b"} {
-		name := name
-		client := connect(t, cluster.URL)
-		ctx, cancel := context.WithCancel(context.Background())
-		stops[name] = cancel
-		go func() {
-			ended <- client.Lead(ctx, "leader", Options{Owner: name}, func(ctx context.Context, _ *Lease) error {
-				leads <- name
-				<-ctx.Done()
-				return ctx.Err()
-			})
-		}()
-	}
-	first := <-leads
-	if owner, isLed, err := connect(t, cluster.URL).Leader(context.Background(), "leader"); owner != first || !isLed || err != nil {
-		t.Errorf("%q, %v, %v", owner, isLed, err)
-	}
-	stops[first]()
-	if err := <-ended; !errors.Is(err, context.Canceled) {
-		t.Error(err)
-	}
-	second := <-leads
-	if second == first {
-		t.Errorf("%s leads again", second)
-	}
-	stops[second]()
-	<-ended
-	if _, isLed, err := connect(t, cluster.URL).Leader(context.Background(), "leader"); isLed || err != nil {
-		t.Errorf("%v, %v", isLed, err)
-	}
 }
 
 func TestMalformedResponsesAreDescribed(t *testing.T) {

@@ -25,23 +25,6 @@ func TestLeadCompetesAgainHoweverTheWorkReportsItsLoss(t *testing.T) {
 	}
 }
 
-func TestLeadEndsWithTheLossOfAnotherLock(t *testing.T) {
-	service, terms := redlockdtest.New(t), 0
-	client := service.Client()
-	err := client.Lead(background, "a", options{}, func(ctx context.Context, _ *redlockd.Lease) error {
-		if terms++; terms > 1 {
-			return errors.New("the work was restarted")
-		}
-		return client.Do(ctx, "b", options{}, func(context.Context, *redlockd.Lease) error {
-			service.Lose("b")
-			return nil
-		})
-	})
-	if expectError[*redlockd.Lost](pair{T: t}, err).Name != "b" || service.IsHeld("a") {
-		t.Errorf("expected the loss of b and a free lock, got %v", err)
-	}
-}
-
 func TestLeadEndsIfItIsCanceledAfterALoss(t *testing.T) {
 	service := redlockdtest.New(t)
 	ctx, cancel := context.WithCancel(background)

@@ -4,8 +4,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 
-import { Lost, Unavailable } from "../index.js";
-import { FakeService } from "../testing.js";
+import { Unavailable } from "../index.js";
 import { HANG, granted, refused } from "./mock.js";
 import { simulated } from "./simulation.js";
 import { client, failure, mock, script, until } from "./support.js";
@@ -66,24 +65,6 @@ test("closing a client ends `lead` for leaders and followers", async (t) => {
   await one.close();
   await Promise.all(calls);
   assert.deepEqual(terms, ["a"]);
-});
-
-test("`lead` competes again if the work reports its loss with an error of its own", async () => {
-  const service = new FakeService();
-  let terms = 0;
-  await service.client().lead("a", { repeat: false }, () => {
-    if (++terms > 1) return;
-    service.lose("a");
-    throw new Error("the query was interrupted");
-  });
-  assert.equal(terms, 2);
-});
-
-test("the loss of another lock ends `lead`", async () => {
-  const service = new FakeService();
-  const one = service.client();
-  await assert.rejects(one.lead("a", () => one.using("b", () => service.lose("b"))), Lost);
-  assert.equal(service.isHeld("a"), false);
 });
 
 test("`repeat: false` competes again if the release finds the lock gone", simulated(async (sim) => {

@@ -59,19 +59,6 @@ test("a generator is rejected, because its body would run after the release", as
   assert.deepEqual(counts(), [1, 1]);
 });
 
-test("a reentrant block joins the outer lease and cannot end it", async (t) => {
-  const { one, counts } = await setUp(t);
-  await one.using("a", REENTRANT, async (outer) => {
-    await one.using("a", REENTRANT, async (inner) => {
-      await assert.rejects(inner.detach(), Invalid);
-      await assert.rejects(inner.downgrade(), Invalid);
-      await inner.release();
-    });
-    assert.deepEqual([outer.isValid, counts()], [true, [1, 0]]);
-  });
-  assert.deepEqual(counts(), [1, 1]);
-});
-
 test("a reentrant block that outlives the outer one keeps the lock", async (t) => {
   const { one, counts } = await setUp(t);
   const finish = new AbortController();
@@ -118,12 +105,4 @@ test("a reentrant block joins only a lease that excludes the holders that it mus
   const joined = [[{}, { slots: 2 }], [{}, { slots: 0 }], [{ slots: 2 }, { slots: 2 }], [{ slots: 2 }, { slots: 3 }], [{}, { shared: true }]];
   for (const pair of joined) assert.equal(await nest(...pair), "ran");
   assert.deepEqual(counts(), [9, 9]);
-});
-
-test("the options and the handled failure of an inner block do not affect the outer lease", async (t) => {
-  const { one, proxy } = await setUp(t);
-  await one.using("a", { ...REENTRANT, atMostEvery: 50_000 }, () => failure(one.using("a", REENTRANT, assert.fail)));
-  await one.using("a", REENTRANT, () => one.using("a", { ...REENTRANT, atMostEvery: 50_000 }, () => {}));
-  const releases = proxy.callsTo("Release");
-  assert.deepEqual([releases[0], releases.at(-1)].map(({ message }) => "keepFor" in message), [true, false]);
 });

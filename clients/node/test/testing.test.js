@@ -40,28 +40,6 @@ test("simulates a loss and unavailability", async () => {
   assert.equal(await one.leader("a"), "one");
 });
 
-test("applies the conflict rules of each lock type", async () => {
-  const cases = [
-    [["a", { shared: true }], ["a", { shared: true }], true], [["a", { shared: true }], ["a"], false],
-    [["a", { and: ["b"] }], ["b"], false], [["//a", { subtree: true }], ["//a/b"], false],
-    [["//a/b"], ["//a", { subtree: true }], false], [["//a", { subtree: true }], ["//ab"], true], [["a"], ["a", { slots: 2 }], true],
-  ];
-  for (const [first, second, isGranted] of cases) {
-    const { one, other } = setUp();
-    await one.lock(...first);
-    assert.equal(await other.tryLock(...second) !== null, isGranted, JSON.stringify([first, second]));
-  }
-});
-
-test("supports minimum and maximum holds", async () => {
-  const { service, one, other } = setUp();
-  await one.using("a", { atMostEvery: 35 * 86_400_000 }, () => {});
-  const lock = await one.lock("b", { atMostFor: 20 });
-  await until("the release", () => !service.isHeld("b"));
-  assert(lock.signal.reason instanceof Lost);
-  await assert.rejects(other.lock("a"), (error) => error instanceof Contended && error.holdLeft > 0);
-});
-
 test("supports `downgrade`, `detach`, `attach`, `lead` and `close`", async () => {
   const { service, one, other } = setUp();
   const lock = await one.lock("a");

@@ -102,13 +102,6 @@ class LeaderElection(TaskTest):
         self.assertEqual(len(terms), 2)
         self.assertEqual(self.server.messages("Acquire")[0]["wait"], "10.000000s")
 
-    async def test_exception_from_the_work_propagates(self):
-        async def work(lease):
-            raise redlockd.Lost("another lock", "")
-
-        with self.assertRaisesRegex(redlockd.Lost, "another"):
-            await self.locks.lead("a", work)
-
     def test_synchronous_work_runs_on_the_calling_thread(self):
         terms, threads = [], redlockd.Client(self.server.url)
         self.addCleanup(threads.close)

@@ -56,14 +56,6 @@ class Features:
         self.assertIs(asyncio.run(force_release()), True)
         self.assertTrue(self.is_free(wait=20))
 
-    def test_lock_types_exclude_each_other(self):
-        with self.client.lock(f"//{self.name}", subtree=True, and_=[f"//more/{self.name}"]):
-            self.assertIsNone(self.other.try_lock(f"//{self.name}/below"))
-            self.assertIsNone(self.other.try_lock(f"//more/{self.name}"))
-        with self.client.lock(self.name, slots=2) as one, self.client.lock(self.name, slots=2) as two:
-            self.assertEqual({one.slot, two.slot}, {0, 1})
-            self.assertFalse(self.is_free(slots=2))
-
     def test_reentrant_lock_is_released_by_the_outermost_exit(self):
         lock = self.client.lock(self.name, reentrant=True)
         with lock as outer:
@@ -76,22 +68,6 @@ class Features:
             self.assertIsNone(contextvars.Context().run(lock.try_acquire))
             with ThreadPoolExecutor(1) as pool:
                 self.assertIsNone(pool.submit(contextvars.copy_context().run, lock.try_acquire).result())
-        self.assertTrue(self.is_free(wait=20))
-
-    def test_at_most_for_frees_the_lock_under_running_work(self):
-        with self.assertRaisesRegex(redlockd.Lost, "at_most_for"):
-            with self.client.lock(self.name, ttl=120, at_most_for=2) as lease:
-                self.assertLessEqual(lease.valid_for, 2)
-                self.assertTrue(self.is_free(wait=30))
-                self.assertFalse(lease.is_valid)
-
-    def test_downgrade_admits_readers_only(self):
-        with self.client.lock(self.name, ttl=6, reentrant=True) as lease:
-            lease.downgrade()
-            renewed = lease._state.renewed
-            until("a later renewal", lambda: lease._state.renewed > renewed)
-            self.assertEqual((self.is_free(shared=True), self.is_free()), (True, False))
-            self.assertIsNone(self.client.try_lock(self.name, reentrant=True))
         self.assertTrue(self.is_free(wait=20))
 
     def test_detached_lease_continues_in_another_client(self):
@@ -145,11 +121,6 @@ class Features:
         self.assertRaises(KeyError, self.client.lead, self.name, work, repeat=True)
         self.assertEqual(tokens, sorted(set(tokens)))
 
-    def test_shared_and_subtree_leases_cannot_be_downgraded(self):
-        for option in ("shared", "subtree"):
-            with self.client.lock(f"//{self.name}/{option}", **{option: True}) as lease:
-                self.assertRaises(redlockd.Invalid, lease.downgrade)
-
     def test_requests_beyond_the_limits_are_invalid(self):
         for name, options in (
             *((name, {}) for name in ("", "x" * 513, "a\x85", "redlockd:a", "/" + "/a" * 200)),
@@ -185,13 +156,6 @@ class Features:
         with self.client.lock(f"//{self.name}/a", at_most_every=60):
             self.assertIsNone(self.other.leader(f"//{self.name}"))
         self.other.lock(f"//{self.name}", subtree=True, wait=20).acquire().release()
-
-    def test_waiting_writer_precedes_later_readers(self):
-        with ThreadPoolExecutor(1) as pool:
-            with self.client.lock(self.name, shared=True):
-                writer = pool.submit(self.client.try_lock, self.name, wait=60)
-                until("readers to be refused", lambda: not self.is_free(shared=True))
-            writer.result().release()
 
     def test_asyncio_has_the_same_features(self):
         async def work(lease):
@@ -260,14 +224,6 @@ class OnTheFakeService(Features, unittest.TestCase):
         with FakeService(max_ttl=timedelta(hours=1), max_hold=7_200).client() as client:
             self.assertGreater(client.try_lock("a", ttl=3_600).valid_for, 3_000)
             self.assertRaisesRegex(redlockd.Invalid, "max_hold", client.try_lock, "b", at_most_every=7_201)
-
-    def test_serves_waiters_in_arrival_order(self):
-        order = []
-        with ThreadPoolExecutor(5) as pool, self.client.lock("a"):
-            for number in range(5):
-                pool.submit(self.other.locked("a", wait=60)(order.append), number)
-                until("the waiter", lambda number=number: len(self.service._table._queue) > number)
-        self.assertEqual(order, list(range(5)))
 
     def test_simulates_loss(self):
         lock = self.client.lock("a", reentrant=True)

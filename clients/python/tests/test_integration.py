@@ -41,55 +41,6 @@ class ClusterTestCase(unittest.TestCase):
 
 
 class Locking(ClusterTestCase):
-    def test_lock_is_exclusive_renewed_and_released(self):
-        with self.client.lock("a", ttl=SHORT_TTL, owner="first") as lease:
-            end = lease._state.end
-            until("a renewal", lambda: lease._state.end > end)
-            with self.assertRaises(redlockd.Contended) as taken:
-                self.client.lock("a").acquire()
-            self.assertEqual((taken.exception.owner, self.client.leader("a")), ("first", "first"))
-            self.assertTrue(lease.is_valid)
-        self.assertFalse(lease.is_valid)
-        self.assertIsNone(self.client.leader("a"))
-        with self.client.lock("a") as later:
-            self.assertGreater(later.token, lease.token)
-
-    def test_waiters_acquire_in_token_order(self):
-        order = []
-
-        def work():
-            with self.client.lock("b", wait=30) as lease:
-                order.append(lease.token)
-
-        with self.client.lock("b") as lease:
-            others = [threading.Thread(target=work) for _ in range(3)]
-            for other in others:
-                other.start()
-            time.sleep(0.2)
-            order.append(lease.token)
-        for other in others:
-            other.join()
-        self.assertEqual(order, sorted(order))
-        self.assertEqual(len(order), 4)
-
-    def test_slots_limit_the_number_of_holders(self):
-        with self.client.lock("c", slots=2) as one, self.client.lock("c", slots=2) as other:
-            self.assertEqual({one.slot, other.slot}, {0, 1})
-            with self.assertRaises(redlockd.Contended):
-                self.client.lock("c", slots=2).acquire()
-
-    def test_at_most_every_blocks_others_unless_the_work_fails(self):
-        with self.client.lock("d", at_most_every=60):
-            pass
-        with self.assertRaises(redlockd.Contended):
-            self.client.lock("d").acquire()
-        for _ in range(2):
-            self.client.lock("short", at_most_every=1, wait=30).acquire().release()
-        with self.assertRaises(KeyError), self.client.lock("e", at_most_every=60):
-            raise KeyError
-        with self.client.lock("e"):
-            pass
-
     def test_invalid_options_are_rejected(self):
         for options, field in (({"ttl": 0.001}, "ttl"), ({"slots": 2_000}, "slots"), ({"owner": "a;b"}, "owner")):
             with self.subTest(options), self.assertRaisesRegex(redlockd.Invalid, field):

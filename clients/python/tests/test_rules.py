@@ -118,12 +118,6 @@ class AcquireRequests(MockTestCase):
         with self.assertRaisesRegex(redlockd.Invalid, "list of names"):
             client.lock("a", and_="bc")
 
-    def test_multi_key_error_names_the_contended_lock(self):
-        taken = 200, {"contended": {"owner": "somebody", "name": "b"}}
-        with self.assertRaisesRegex(redlockd.Contended, "^b: somebody") as raised:
-            self.client(self.start(override(acquire=taken))).lock("a", and_=["b"]).acquire()
-        self.assertEqual(raised.exception.name, "b")
-
 
 class HungProxy(MockTestCase):
     def test_acquire_fails_over(self):

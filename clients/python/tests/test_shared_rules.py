@@ -44,16 +44,6 @@ class ReleaseFindsTheLockGone(MockTestCase):
 
 
 class Reentry(ServiceTestCase):
-    def test_request_that_excludes_more_holders_does_not_join(self):
-        for outer, inner in (
-            ({"slots": 2}, {}),
-            ({"shared": True}, {}),
-            ({}, {"subtree": True}),
-            ({}, {"and_": ["b"]}),
-        ):
-            with self.subTest(outer=outer, inner=inner), self.locks.lock("//a", reentrant=True, **outer):
-                self.assertIsNone(self.locks.try_lock("//a", reentrant=True, **inner))
-
     def test_shared_request_joins_an_exclusive_or_downgraded_lease(self):
         reader = self.locks.lock("a", shared=True, reentrant=True)
         with self.locks.lock("a", reentrant=True) as outer:
@@ -73,19 +63,6 @@ class Reentry(ServiceTestCase):
             self.assertIsNone(self.rival.try_lock("a", shared=True))
             outer.downgrade()
             self.assertIsNotNone(self.rival.try_lock("a", shared=True))
-
-    def test_inner_options_and_failure_leave_the_outer_lease_alone(self):
-        with self.locks.lock("a", ttl=60, reentrant=True) as outer:
-            with self.locks.lock("a", ttl=1, at_most_for=1, at_most_every=60, reentrant=True):
-                self.assertGreater(outer.valid_for, 1)
-        self.assertIsNone(self.service.holder("a"))
-        lock = self.locks.lock("a", at_most_every=60, reentrant=True)
-        with lock:
-            with contextlib.suppress(KeyError), lock:
-                raise KeyError
-            last = lock.acquire()
-        last.release(failed=True)
-        self.assertIsNotNone(self.service.holder("a"))
 
 
 class Lead(ServiceTestCase):

@@ -58,23 +58,6 @@ async fn leases_of_every_lock_type_fail_over() {
 }
 
 #[tokio::test]
-async fn reentrant_acquire_requires_the_same_set_of_names() {
-    let (_cluster, first, _second) = start_two_proxies().await;
-    let client = client_of(&[&first]).await;
-    let both = client.lock("a").and("b").ttl(LONG).reentrant().acquire().await.unwrap();
-
-    let again = client.lock("a").and("b").reentrant().acquire().await.unwrap();
-    assert_eq!(again.token(), both.token());
-
-    let Err(AcquireError::Contended(_)) = client.lock("a").reentrant().acquire().await else {
-        panic!("the lease covers more names than the request")
-    };
-
-    drop((both, again));
-    assert!(client.lock("a").wait(LONG).acquire().await.is_ok());
-}
-
-#[tokio::test]
 async fn a_reentered_lease_is_downgraded_once_no_guard_may_write() {
     let (_cluster, first, _second) = start_two_proxies().await;
     let client = client_of(&[&first]).await;
