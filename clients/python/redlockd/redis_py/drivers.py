@@ -58,7 +58,10 @@ class Driver:
 
     async def proxy(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
         """Runs a call of the proxy. Without `must_finish`, a cancellation or `close` ends it."""
-        return await _translate_errors(self._run(engine, work, must_finish))
+        try:
+            return run_blocking(work) if must_finish else engine.run(work)
+        except Error as error:
+            raise library.translate(error) from error
 
     def start(self, engine: Engine, work: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Awaitable[T]]:
         """Starts a call of the proxy if that does not block. Returns the function that completes it."""
@@ -66,9 +69,6 @@ class Driver:
 
     async def _resolve(self, result: Any) -> Any:
         return result
-
-    async def _run(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool) -> T:
-        return run_blocking(work) if must_finish else engine.run(work)
 
 
 class AsyncDriver(Driver):
@@ -110,6 +110,11 @@ class AsyncDriver(Driver):
             for wait in work.__await__():
                 await asyncio.sleep(wait.deadline - clock.now())
 
+    async def proxy(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
+        """Runs a call of the proxy on the background thread."""
+        call = aio._result_of(engine.scheduler.spawn(work)) if must_finish else aio._call(engine, work)
+        return await _translate_errors(call)
+
     def start(self, engine: Engine, work: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Awaitable[T]]:
         """Starts a call of the proxy on the background thread."""
         task = engine.scheduler.spawn(work())
@@ -117,9 +122,6 @@ class AsyncDriver(Driver):
 
     async def _resolve(self, result: Any) -> Any:
         return await result
-
-    async def _run(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool) -> T:
-        return await (aio._result_of(engine.scheduler.spawn(work)) if must_finish else aio._call(engine, work))
 
 
 def _spawn(work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:

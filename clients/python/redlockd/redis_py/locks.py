@@ -21,7 +21,7 @@ from . import plain_commands
 from .drivers import AsyncDriver, Driver
 from .settings import read_settings
 from .stages import Attempt, StagedLock
-from .task_queues import is_broker_lock, mark_if_called_by_broker
+from .task_queues import mark_if_called_by_broker
 
 L = TypeVar("L")
 
@@ -226,11 +226,11 @@ def uninstall() -> None:
 
 
 def _staged(lock: object, driver: Driver = _BLOCKING) -> StagedLock:
-    if not hasattr(lock, _SETTINGS):
-        setattr(lock, _SETTINGS, read_settings())
-    if not is_broker_lock(lock):
-        plain_commands.watch(lock)
-    return StagedLock(lock, getattr(lock, _SETTINGS), driver)
+    settings = getattr(lock, _SETTINGS, None)
+    if settings is None:
+        settings = read_settings()
+        setattr(lock, _SETTINGS, settings)
+    return StagedLock(lock, settings, driver)
 
 
 def _is_overridden(lock: Any, method: str) -> bool:

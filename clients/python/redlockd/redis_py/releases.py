@@ -6,12 +6,14 @@ longer, and one in a task of its own starts later. That call would overtake it a
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
+from collections.abc import Awaitable
 from contextvars import ContextVar
+from typing import Callable, TypeVar
 
 from .. import clock
 from ..coroutines import poll_until
+
+T = TypeVar("T")
 
 # Seconds for which a release delays other calls. It may never end, for example in a forked child.
 _MAX_DELAY = 2.0
@@ -23,14 +25,13 @@ running: dict[str, float] = {}
 _own_name: ContextVar[str] = ContextVar("redlockd.redis_py.releases", default="")
 
 
-@contextlib.contextmanager
-def track(name: str) -> Iterator[None]:
-    """Records a release for the duration of a block."""
+async def track(name: str, release: Callable[[], Awaitable[T]]) -> T:
+    """Runs `release`, and records it for that time."""
     deadline = running[name] = clock.now() + _MAX_DELAY
     previous = _own_name.get()
     try:
         _own_name.set(name)
-        yield
+        return await release()
     finally:
         _own_name.set(previous)  # `reset` fails if the garbage collector closes the caller.
         if running.get(name) == deadline:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import logging
 import math
@@ -16,7 +17,7 @@ from redis.exceptions import LockError, LockNotOwnedError, RedisClusterException
 
 from .. import clock
 from ..options import default_owner
-from . import library, releases, task_queues, unsupported
+from . import library, plain_commands, releases, task_queues, unsupported
 from .drivers import Driver
 from .settings import Settings, lock_name
 from .timed_lease import RELEASED_WITH_TOKEN, TimedLease
@@ -65,7 +66,11 @@ class StagedLock:
     def __init__(self, lock: Any, settings: Settings, driver: Driver) -> None:
         self._lock = lock
         self._stays_in_redis = task_queues.is_broker_lock(lock)
-        self._settings = settings._replace(uses_redis=True, uses_redlockd=False) if self._stays_in_redis else settings
+        if self._stays_in_redis:
+            settings = settings._replace(uses_redis=True, uses_redlockd=False)
+        else:
+            plain_commands.watch(lock)
+        self._settings = settings
         self._driver = driver
         self._original = driver.original
         #: Whether a release of the key continues after this call's cancellation.
@@ -176,13 +181,12 @@ class StagedLock:
 
     async def _take_locks(self, token: object, lease: TimedLease, timeout: float, attempt: Attempt) -> bool:
         """Takes the lease and, in `both`, the key. Holds neither unless it returns true."""
-        process = default_owner(os.getpid()).encode()[:_MAX_PROCESS_LABEL_BYTES].decode(errors="ignore")
-        owner = process + self._owner_suffix(token)
+        owner = _label_process(os.getpid()) + self._owner_suffix(token)
         has_key = False
 
-        async def take_lease(deadline: float) -> bool:
+        def take_lease(deadline: float) -> Awaitable[bool]:
             acquire = lease.acquire(owner, timeout, max(deadline - clock.now(), 0.0))
-            return await self._driver.proxy(lease.engine, acquire, must_finish=False)
+            return self._driver.proxy(lease.engine, acquire, must_finish=False)
 
         try:
             if not self._settings.uses_redis:
@@ -300,8 +304,8 @@ class StagedLock:
         finish = self._driver.finish_repeatable if grant.has_unique_token else self._driver.finish
         if grant.lease is None and (grant.has_unique_token or not self._driver.defers_work):
             return await finish(release)
-        with releases.track(self._name):
-            return await finish(release)
+        name = self._name if grant.lease is None else grant.lease.name
+        return await releases.track(name, lambda: finish(release))
 
     async def _release_own(self, grant: Grant, lease: TimedLease, has_key: bool) -> bool:
         # An earlier call that failed may have released either lock.
@@ -325,11 +329,12 @@ class StagedLock:
     async def release_with_override(self, token: object, release: Callable[[], object]) -> None:
         """Calls `release`, which runs a subclass's `do_release`, and then ends any lease that it leaves."""
         grant = self._find_grant(token)
-        with releases.track(self._name):
-            if grant is None:  # Without the lease's lock ID, nothing can end it in the background.
-                await self._driver.finish(lambda: self._run_override(token, None, release))
-            else:
-                await self._run_override(token, grant, release)
+
+        def run() -> Awaitable[None]:
+            return self._run_override(token, grant, release)
+
+        # Without the lease's lock ID, nothing can end it in the background.
+        await releases.track(self._name, lambda: self._driver.finish(run) if grant is None else run())
 
     async def _run_override(self, token: object, grant: Grant | None, release: Callable[[], object]) -> None:
         uses_redlockd = self._settings.uses_redlockd
@@ -388,8 +393,7 @@ class StagedLock:
         """
         if self._stays_in_redis:
             return await self._release_key(token)
-        with releases.track(self._name):
-            return await self._driver.finish(lambda: self._release_both_by_name(token))
+        return await releases.track(self._name, lambda: self._driver.finish(lambda: self._release_both_by_name(token)))
 
     async def _release_both_by_name(self, token: bytes | None) -> bool:
         settings = self._settings
@@ -488,6 +492,12 @@ async def _move_end(lease: TimedLease, seconds: float, is_from_now: bool, ignore
     if end <= now and ignores_empty:
         return await lease.check()
     return await lease.set_end(end)
+
+
+@functools.lru_cache(maxsize=1)
+def _label_process(pid: int) -> str:
+    """Returns the start of an owner label."""
+    return default_owner(pid).encode()[:_MAX_PROCESS_LABEL_BYTES].decode(errors="ignore")
 
 
 def _truncate(seconds: float) -> float:

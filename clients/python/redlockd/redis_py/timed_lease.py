@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+from collections.abc import Awaitable
 
 from .. import clock
 from ..background import Task
@@ -53,7 +54,7 @@ class TimedLease:
         """Creates a lease without a grant, so that `abandon` can undo any part of the acquire."""
         self._client = client
         self._engine = client._ensure_engine()
-        self._name = name
+        self.name = name
         self._lock_id = ""
         self._proxy_index = 0
         self._owner = ""
@@ -107,7 +108,7 @@ class TimedLease:
         timeout = max(timeout, _MIN_TTL)
         self._timeout = timeout
         self._owner = owner
-        acquisition = TimedAcquisition(self._engine.manager, self._name, owner, timeout, wait)
+        acquisition = TimedAcquisition(self._engine.manager, self.name, owner, timeout, wait)
 
         def on_grant(state: LeaseState) -> None:
             granted_at = acquisition.granted_at(state)
@@ -187,10 +188,10 @@ class TimedLease:
         self._reschedule()
         return await self._send_release() and not has_ended
 
-    async def _send_release(self) -> bool:
+    def _send_release(self) -> Awaitable[bool]:
         manager = self.engine.manager
         deadline = clock.now() + manager.retry_timeout
-        return await manager.release(self._lock_id, self._proxy, math.inf, 0.0, deadline, self._delete_remaining_hold)
+        return manager.release(self._lock_id, self._proxy, math.inf, 0.0, deadline, self._delete_remaining_hold)
 
     async def has_remaining_hold(self) -> bool:
         """Returns whether a quarantine has ended the lease, while its long hold still excludes others."""
@@ -200,7 +201,7 @@ class TimedLease:
         if not self._is_hold:
             return None
         try:
-            held = await self.engine.manager.holder(self._name)
+            held = await self.engine.manager.holder(self.name)
         except NotAllowed:
             return None
         # A later lease can have the same label, because an application may reuse its token.
@@ -213,9 +214,9 @@ class TimedLease:
         if lease_id is None:
             return False
         try:
-            return await self.engine.manager.delete_lease(self._name, lease_id, RELEASED_WITH_TOKEN)
+            return await self.engine.manager.delete_lease(self.name, lease_id, RELEASED_WITH_TOKEN)
         except NotAllowed as error:
-            _log.warning("%s: the lock stays unavailable until its timeout: %s", self._name, error)
+            _log.warning("%s: the lock stays unavailable until its timeout: %s", self.name, error)
             return False
 
     def abandon(self) -> None:
@@ -253,17 +254,24 @@ class TimedLease:
 
         return await manager.retry(attempt, clock.now() + manager.retry_timeout, self._proxy)
 
+    @property
+    def _needs_maintenance(self) -> bool:
+        return not self.is_released and self.end != self._stored_until
+
     def _reschedule(self) -> None:
+        if self._task is None and not self._needs_maintenance:
+            return
+
         scheduler = self.engine.scheduler
         task, self._task = self._task, None
         if task is not None:
             scheduler.cancel(task)
-        if not self.is_released and self.end != self._stored_until:
+        if self._needs_maintenance:
             self._task = scheduler.spawn(self._maintain())
 
     async def _maintain(self) -> None:
         """Renews the lease until its end is stored, or releases a shortened lease at its end."""
-        while not self.is_released and self.end != self._stored_until:
+        while self._needs_maintenance:
             due = self.end if self._is_shortened else self._stored_until - self._known_ttl * 2 / 3
             if clock.now() < due:
                 await Wait(due)
@@ -278,6 +286,6 @@ class TimedLease:
         try:
             return await self._renew(self.end)
         except Error as error:
-            report_renewal_error(self._client._on_renewal_error, self._name, error)
+            report_renewal_error(self._client._on_renewal_error, self.name, error)
             await Wait(clock.now() + _RETRY_INTERVAL)
             return clock.now() < self._stored_until
