@@ -399,3 +399,24 @@ class Cancellation(unittest.TestCase):
 
         for stage, token in itertools.product(("redis", "both"), (None, "job")):
             asyncio.run(run(stage, token))
+
+    def test_task_cancel_during_a_release_that_anyio_has_cancelled_is_raised(self):
+        async def run(finish, iterations):
+            async def release():
+                for _ in range(iterations):
+                    await asyncio.sleep(0)
+                caller.cancel("shutdown")
+                await asyncio.sleep(0.01)
+
+            caller = asyncio.current_task()
+            with anyio.CancelScope() as scope, self.assertRaises(asyncio.CancelledError) as raised:
+                scope.cancel()
+                await finish(release)
+            # Otherwise the scope of anyio 4.9 absorbs the error, and the task continues.
+            self.assertEqual((raised.exception.args, raised.exception.__context__), (("shutdown",), None))
+
+        driver = drivers.AsyncDriver()
+        with patch.object(drivers, "_MAX_CANCELLATION_DELAY", 20):
+            for finish, iterations in itertools.product((driver.finish, driver.finish_repeatable), range(10, 14)):
+                with self.subTest(finish=finish.__name__, iterations=iterations):
+                    asyncio.run(run(finish, iterations))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import Awaitable, Coroutine
 from typing import Any, Callable, TypeVar
 
@@ -142,11 +143,30 @@ def _spawn(work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
 
 
 async def _delay_cancellation(task: asyncio.Task[Any]) -> None:
-    """Waits briefly for a task. A cancelled caller may next close its Redis client or its loop."""
-    deadline = clock.now() + _MAX_CANCELLATION_DELAY
-    while not task.done() and clock.now() < deadline:
-        with contextlib.suppress(asyncio.CancelledError):  # anyio cancels again at every await.
-            await asyncio.wait([task], timeout=deadline - clock.now())
+    """Waits briefly for a task. A cancelled caller may next close its Redis client or its loop.
+
+    Then raises any `Task.cancel` that arrived meanwhile, because the first cancellation may belong
+    to an anyio scope, which absorbs it.
+    """
+    deadline, cancellation = clock.now() + _MAX_CANCELLATION_DELAY, None
+    with _shield_from_anyio():
+        while not task.done() and clock.now() < deadline:
+            try:
+                await asyncio.wait([task], timeout=deadline - clock.now())
+            except asyncio.CancelledError as error:
+                cancellation = error
+
+    if cancellation is not None:
+        try:
+            raise cancellation
+        finally:
+            cancellation.__context__ = None  # anyio also absorbs an error whose context is its own.
+
+
+def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
+    """Keeps anyio from cancelling again at every await. asyncio merges a `Task.cancel` into those."""
+    scope = getattr(sys.modules.get("anyio"), "CancelScope", None)
+    return scope(shield=True) if scope else contextlib.nullcontext()
 
 
 async def _translate_errors(call: Awaitable[T]) -> T:
