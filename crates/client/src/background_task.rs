@@ -16,7 +16,7 @@ use crate::clock;
 
 use super::command::Command;
 use super::proxy_rotation::ProxyRotation;
-use super::session::{self, OpenedSession, Session};
+use super::session::{OpenedSession, Session};
 use super::state_machine::{LockStateMachine, ReleaseFailure, is_denial};
 
 /// Maximum number of unary `Release` RPCs in flight at once.
@@ -226,7 +226,7 @@ impl BackgroundTask {
             let Some((id, lock_id)) = self.machine.next_unary_release() else { return };
             let keep_for = self.machine.keep_for(clock::now(), id);
             let request = ReleaseRequest { lock_id: lock_id.as_str().to_owned(), keep_for };
-            let call = session::release(session.channel(), request, self.proxies.open_timeout);
+            let call = session.release(request, self.proxies.open_timeout);
             self.unary_releases.spawn(async move { (id, call.await) });
         }
     }

@@ -228,9 +228,13 @@ impl Session {
         self.proxy.token().is_some_and(|token| Some(token) != self.token)
     }
 
-    /// Returns the session's gRPC channel, for unary calls.
-    pub(super) fn channel(&self) -> Calls {
-        self.channel.clone()
+    /// Releases a lease with a unary call. The future does not borrow the session.
+    pub(super) fn release(
+        &self,
+        request: ReleaseRequest,
+        time_limit: Duration,
+    ) -> impl Future<Output = Result<ReleaseOutcome, ReleaseFailure>> + use<> {
+        release(self.channel.clone(), self.proxy.clone(), request, time_limit)
     }
 
     /// Sends the final message and waits for the proxy to end the stream.
@@ -299,26 +303,39 @@ async fn round_trip(calls: Calls) -> Result<(), ErrorMessage> {
     calls.oneshot(request).await.map(drop).map_err(|error| reason(&error))
 }
 
-/// Releases a lease with a unary call.
-pub(super) async fn release(
+/// Sends a release on `calls`, or on a new connection to `proxy` if `calls` does not accept it.
+///
+/// A load balancer sends `GOAWAY` when it reloads, or after some number of requests. The session's
+/// stream then continues, so no failover replaces the connection, but every new call on it fails.
+async fn release(
     calls: Calls,
+    proxy: Proxy,
     request: ReleaseRequest,
     time_limit: Duration,
 ) -> Result<ReleaseOutcome, ReleaseFailure> {
-    let call = async { LockServiceClient::new(calls).release(request).await };
-    let response = timeout(time_limit, call).await.map_err(|_| ReleaseFailure::InDoubt)?;
-    let response = response.map_err(|status| release_failure(&status))?;
+    let send = |calls| {
+        let request = request.clone();
+        timeout(time_limit, async move { LockServiceClient::new(calls).release(request).await })
+    };
 
-    match response.into_inner().outcome() {
+    let mut response = send(calls).await;
+    if matches!(&response, Ok(Err(status)) if is_unprocessed(status)) {
+        let Ok(Ok((calls, _socket))) = timeout(time_limit, connect(&proxy)).await else {
+            return Err(ReleaseFailure::NoEffect);
+        };
+        response = send(calls).await;
+    }
+
+    let response = response.map_err(|_| ReleaseFailure::InDoubt)?;
+    match response.map_err(|status| release_failure(&status))?.into_inner().outcome() {
         ReleaseOutcome::Unspecified => Err(ReleaseFailure::InDoubt),
         outcome => Ok(outcome),
     }
 }
 
 fn release_failure(status: &Status) -> ReleaseFailure {
-    let mut causes =
-        std::iter::successors(std::error::Error::source(status), |cause| cause.source());
     match status.code() {
+        _ if is_unprocessed(status) => ReleaseFailure::NoEffect,
         Code::InvalidArgument => ReleaseFailure::Invalid(status.message().to_owned()),
         Code::ResourceExhausted | Code::Unauthenticated | Code::PermissionDenied => {
             ReleaseFailure::NoEffect
@@ -327,9 +344,26 @@ fn release_failure(status: &Status) -> ReleaseFailure {
         Code::Unavailable if status.message().ends_with("HTTP status code 429") => {
             ReleaseFailure::NoEffect
         }
-        _ if causes.any(|cause| cause.is::<tonic::ConnectError>()) => ReleaseFailure::NoEffect,
         _ => ReleaseFailure::InDoubt,
     }
+}
+
+/// Returns whether a call was never sent, or the peer guarantees that it did not process the call
+/// (RFC 9113, section 8.7).
+fn is_unprocessed(status: &Status) -> bool {
+    // h2 reports a `GOAWAY` only to the streams above its last stream ID.
+    let is_refused = |error: &h2::Error| {
+        error.is_remote()
+            && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
+    };
+
+    let mut causes =
+        std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+    causes.any(|cause| {
+        cause.is::<tonic::ConnectError>()
+            || cause.downcast_ref().is_some_and(hyper::Error::is_canceled)
+            || cause.downcast_ref().is_some_and(is_refused)
+    })
 }
 
 /// Makes one unary call. Uses a new connection, so that a stalled session cannot delay the call.
@@ -351,7 +385,58 @@ pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    const LOCK_ID: &str = "the lock ID";
+    const TIME_LIMIT: Duration = Duration::from_secs(60);
+
+    /// Reads a release from the first connection, and responds with a `GOAWAY` that names
+    /// `last_stream`. Rejects the calls of later connections as invalid, which identifies them.
+    async fn go_away_once(listener: TcpListener, last_stream: u8) {
+        let (mut first, _) = listener.accept().await.unwrap();
+        let mut received = Vec::new();
+        while !String::from_utf8_lossy(&received).contains(LOCK_ID) {
+            assert_ne!(first.read_buf(&mut received).await.unwrap(), 0);
+        }
+
+        let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0];
+        first.write_all(&[settings.as_slice(), &go_away].concat()).await.unwrap();
+        first.shutdown().await.unwrap();
+
+        loop {
+            let (socket, _) = listener.accept().await.unwrap();
+            let Ok(mut connection) = h2::server::handshake(socket).await else { continue };
+            let mut requests = Vec::new();
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                requests.push(request);
+                respond
+                    .send_response(Status::invalid_argument("resent").into_http(), true)
+                    .unwrap();
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_release_is_resent_on_a_new_connection_only_if_it_was_not_processed() {
+        let resent = || ReleaseFailure::Invalid("resent".to_owned());
+        for (last_stream, expected) in [(0, resent()), (1, ReleaseFailure::InDoubt)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let proxy = Proxy::parse(&address, &Arc::default()).unwrap();
+            tokio::spawn(go_away_once(listener, last_stream));
+
+            let (calls, _socket) = connect(&proxy).await.unwrap();
+            let request = ReleaseRequest { lock_id: LOCK_ID.to_owned(), keep_for: None };
+            let send = || release(calls.clone(), proxy.clone(), request.clone(), TIME_LIMIT);
+
+            assert_eq!(send().await, Err(expected), "the last processed stream is {last_stream}");
+            assert_eq!(send().await, Err(resent()), "the connection accepts no further call");
+        }
+    }
 
     #[tokio::test]
     async fn a_release_without_a_connection_has_no_effect() {
