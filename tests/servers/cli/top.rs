@@ -42,13 +42,17 @@ async fn top_prints_once_without_colours_when_piped() {
     let proxy = &deployment.proxy;
     hold_sample_lock(proxy).await;
 
-    let output = run(proxy, &["top"]);
-    assert_eq!(output.code, DONE, "{}", output.stderr);
+    let output = until("the scan to end", async || {
+        let output = run(proxy, &["top"]);
+        assert_eq!(output.code, DONE, "{}", output.stderr);
+        // The line is "1 lock.", or "1 lock, as of .." once the scan is old.
+        ["1 lock.", "1 lock,"].iter().any(|line| output.stdout.contains(line)).then_some(output)
+    })
+    .await;
     assert_contains(
         &output.stdout,
         &[
             "Locks are granted. 3 of 3 nodes can vote (quorum: 2).",
-            "1 lock.",
             r"orders/\u{202e}42",
             "app@web-3:4711",
         ],
@@ -85,9 +89,10 @@ async fn top_refreshes_until_a_key_press_and_restores_the_terminal() {
         let mut process = Process::spawn(&mut top);
         let shown = record_screen(terminal.master.try_clone().unwrap().into());
 
-        let screens = || shown.lock().unwrap().matches("Locks are granted").count();
-        until("the first screen", async || (screens() > 0).then_some(())).await;
+        let has_lock = || shown.lock().unwrap().contains("app@web-3:4711");
+        until("a screen with the lock", async || has_lock().then_some(())).await;
 
+        let screens = || shown.lock().unwrap().matches("Locks are granted").count();
         File::from(terminal.master.try_clone().unwrap()).write_all(b"\x1b[B").unwrap();
         let before = screens();
         until("more screens after an arrow key", async || (screens() > before + 3).then_some(()))
@@ -98,7 +103,6 @@ async fn top_refreshes_until_a_key_press_and_restores_the_terminal() {
             shown.contains(&format!("HELD BY{:>125}", "LOCKS")),
             "the table must fill the terminal: {shown:?}"
         );
-        assert!(shown.contains("app@web-3:4711"), "{shown:?}");
         assert!(!shown.contains("\x1b[1;32m"), "{shown:?}");
         assert!(!is_cooked());
 

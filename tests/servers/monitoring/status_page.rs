@@ -91,12 +91,9 @@ async fn hold(proxy: &Proxy, name: &str, owner: &str) -> proto::Granted {
 
 /// Checks the headers and content of the overview page of three nodes without locks.
 async fn assert_idle_overview(proxy: &Proxy) {
-    let page = get_page(proxy, "/").await;
+    let page = wait_for_page(proxy, "/", "No lock is held.").await;
     assert_eq!(page.status, 200);
-    assert_contains(
-        &page.body,
-        &["Locks are granted. 3 of 3 nodes can vote (quorum: 2).", "No lock is held."],
-    );
+    assert_contains(&page.body, &["Locks are granted. 3 of 3 nodes can vote (quorum: 2)."]);
     assert_contains(
         &page.head,
         &[
@@ -125,11 +122,11 @@ async fn page_shows_holders_and_waiters() {
     assert_idle_overview(&proxy).await;
 
     let granted = hold(&proxy, "orders/42", "app@web-3:4711").await;
-    let page = wait_for_page(&proxy, "/", "orders/42").await;
+    let page = wait_for_page(&proxy, "/", "1 lock.").await;
     assert_contains(
         &page.body,
         &[
-            "1 lock.",
+            "orders/42",
             "app@web-3:4711",
             "/locks?owner=app%40web-3\"",
             "Locks by owner",
@@ -137,8 +134,8 @@ async fn page_shows_holders_and_waiters() {
         ],
     );
 
-    let owner_page = wait_for_page(&proxy, "/locks?owner=app%40web-3", "orders/42").await;
-    assert_contains(&owner_page.body, &["Held by", "1 lock."]);
+    let owner_page = wait_for_page(&proxy, "/locks?owner=app%40web-3", "1 lock.").await;
+    assert_contains(&owner_page.body, &["Held by", "orders/42"]);
 
     let lock = get_page(&proxy, "/lock?name=orders%2F42").await;
     assert_contains(
@@ -344,7 +341,8 @@ async fn page_enforces_permissions_and_csrf_tokens() {
     let overview = async |caller: &'static str| {
         until("the locks to show", || async {
             let page = http_request(&proxy, "GET", "/", &basic_auth(caller), &[]).await;
-            page.body.contains("bills/1").then_some(page.body)
+            let is_complete = page.body.contains("bills/1") && !page.body.contains("found so far");
+            is_complete.then_some(page.body)
         })
         .await
     };
@@ -418,7 +416,7 @@ async fn first_page_load_scans_the_locks_promptly() {
         let started = Instant::now();
         let page = get_page(proxy, "/").await;
         let is_prompt = started.elapsed() < Duration::from_secs(1);
-        is_prompt.then(|| assert_contains(&page.body, &["1 lock."]))
+        (is_prompt && page.body.contains("1 lock.")).then_some(())
     })
     .await;
 }

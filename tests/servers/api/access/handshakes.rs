@@ -29,6 +29,7 @@ async fn leases_are_renewed_during_a_tls_handshake_storm() {
         let connect = |_| async {
             Client::builder([url.clone()])
                 .ca_file(&ca)
+                .open_timeout(TEST_TIMEOUT)
                 .connect()
                 .await
                 .expect("every client connects")

@@ -341,7 +341,9 @@ async fn a_resync_repeats_failed_reads_and_writes() {
 
 #[tokio::test]
 async fn a_resync_replaces_a_dead_source() {
-    let Deployment { mut cluster, proxy } = Deployment::nodes(5).patient().start().await;
+    // A resync reads from the nodes that respond first, and node 0 must be one of them.
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(5).patient().without_slow_node().start().await;
     hold_on_first(2, &cluster, &proxy, "job").await;
 
     interrupt_resync(&cluster, &cluster.nodes[0], "-scan").await;
