@@ -38,8 +38,8 @@ enum ReassignError {
     #[error("{0}: {1}; run the command again once the server responds and accepts writes")]
     Server(Arc<str>, ConnectionError),
     #[error(
-        "a proxy has used the server of {0} within the last 10 s, or it has a backup that recent; \
-         nothing was changed. Remove it from the files of any proxies or stop them, wait 10 s, and \
+        "a proxy has used the server of {0} within the last 10s, or it has a backup that recent; \
+         nothing was changed. Remove it from the files of any proxies or stop them, wait 10s, and \
          run the command again"
     )]
     InUse(Arc<str>),

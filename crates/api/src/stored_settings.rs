@@ -2,9 +2,8 @@
 //! store: the node list, `max_ttl` and the data loss policy.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use humantime::format_duration;
+use redlock_types::text::format_exact_duration;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::membership::{MembershipView, StoredSettings};
 
@@ -94,15 +93,10 @@ fn names_after_replacement<'a>(
     Some(names.map(|name| &**name).collect())
 }
 
-/// Formats a duration without spaces, so that it is one argument of a command.
-fn duration_argument(duration: Duration) -> String {
-    format_duration(duration).to_string().replace(' ', "")
-}
-
 fn max_ttl_difference(settings: &StoredSettings) -> (String, String) {
     let is_changing = settings.pinned_max_ttl.is_some() && settings.max_ttl_change.is_some();
-    let target = duration_argument(settings.pinned_max_ttl.unwrap_or(settings.max_ttl));
-    let configured = duration_argument(settings.configured_max_ttl);
+    let target = format_exact_duration(settings.pinned_max_ttl.unwrap_or(settings.max_ttl));
+    let configured = format_exact_duration(settings.configured_max_ttl);
 
     let remedy = if is_changing {
         "Update limits.max_ttl when the change is complete".to_owned()

@@ -7,6 +7,7 @@ use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{
     GroupStatus, ListNodesRequest, ListNodesResponse, NodeRole, NodeStatus, StoredSettings,
 };
+use redlock_types::text::format_latency;
 
 use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode};
@@ -20,7 +21,7 @@ use crate::settings::{SetNodesArgs, set_nodes};
 use crate::wall_time::wall_clock;
 use redlock_types::shared_reasons;
 use redlockd_format::counts::count;
-use redlockd_format::duration::{format_proto_duration, from_proto};
+use redlockd_format::duration::{format_proto_duration, format_proto_offset, from_proto};
 use redlockd_format::health::{loss_history, state_name, summarize_nodes, word};
 use redlockd_format::settings;
 
@@ -215,8 +216,8 @@ fn clock_ms(node: &NodeStatus) -> Option<f64> {
 }
 
 fn rows(node: &NodeStatus) -> String {
-    let clock = clock_ms(node).map(|ms| format!("{ms:+.1} ms")).unwrap_or_default();
-    let round_trip = micros(node.round_trip).map(|us| format!("{us} us")).unwrap_or_default();
+    let clock = format_proto_offset(node.clock_offset);
+    let round_trip = from_proto(node.round_trip).map(format_latency).unwrap_or_default();
     let uptime = format_proto_duration(node.uptime);
     let mut text =
         TABLE.row(&[&node.node, state_name(node), &round_trip, &clock, &uptime, &node.version]);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redlock_types::text::format_clock_offset;
 pub use redlock_types::text::format_duration;
 
 /// Converts an optional protobuf duration to a `Duration`. Returns `None` if it is absent or
@@ -15,9 +16,17 @@ pub fn format_proto_duration(duration: Option<prost_types::Duration>) -> String 
     from_proto(duration).map(format_duration).unwrap_or_default()
 }
 
+/// Formats a node's clock offset with its sign. Returns an empty string if it is absent.
+#[doc(hidden)]
+pub fn format_proto_offset(offset: Option<prost_types::Duration>) -> String {
+    let Some(prost_types::Duration { seconds, nanos }) = offset else { return String::new() };
+    format_clock_offset(seconds.saturating_mul(1_000_000).saturating_add((nanos / 1_000).into()))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use redlock_types::text::format_exact_duration;
 
     use super::*;
 
@@ -43,7 +52,37 @@ mod tests {
         }
     }
 
+    #[test]
+    fn exact_durations_use_the_same_notation() {
+        for (micros, text) in [
+            (0, "0ms"),
+            (9_999, "9.999ms"),
+            (4_800_000, "4.8s"),
+            (60_001_000, "1m0.001s"),
+            (230_000_000, "3m50s"),
+            (35 * 86_400_000_000, "35d"),
+        ] {
+            assert_eq!(format_exact_duration(Duration::from_micros(micros)), text);
+        }
+    }
+
+    #[test]
+    fn clock_offsets_have_a_sign_and_the_same_notation() {
+        for (seconds, nanos, text) in
+            [(0, 49_000, "+0.04ms"), (0, -25_500_000, "-25ms"), (-230, -400_000_000, "-3m50s")]
+        {
+            assert_eq!(format_proto_offset(Some(prost_types::Duration { seconds, nanos })), text);
+        }
+    }
+
     proptest! {
+        #[test]
+        fn an_exact_duration_parses_to_itself(nanos: u64, shift in 0..64_u32) {
+            let duration = Duration::from_nanos(nanos >> shift);
+            let text = format_exact_duration(duration);
+            prop_assert_eq!(humantime::parse_duration(&text), Ok(duration), "{}", text);
+        }
+
         #[test]
         fn output_parses_as_a_flag_and_is_never_rounded_up(nanos: u64, shift in 0..64_u32) {
             let duration = Duration::from_nanos(nanos >> shift);

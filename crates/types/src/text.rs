@@ -39,6 +39,48 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
+/// Formats a duration like [`format_duration`], but without rounding, such as `1h1m0.001s`.
+///
+/// Use it for a setting, a limit or a rejected value, which must differ from its neighbours.
+#[doc(hidden)]
+pub fn format_exact_duration(duration: Duration) -> String {
+    const NANOS_PER_SECOND: u128 = 1_000_000_000;
+
+    let mut nanos = duration.as_nanos();
+    if nanos < NANOS_PER_SECOND {
+        return format!("{}ms", nanos as f64 / 1e6);
+    }
+
+    let mut text = String::new();
+    for (seconds, unit) in UNITS {
+        let size = u128::from(seconds) * NANOS_PER_SECOND;
+        // Writing to a string cannot fail.
+        if seconds == 1 && nanos > 0 {
+            let _ = write!(text, "{}{unit}", nanos as f64 / 1e9);
+        } else if nanos >= size {
+            let _ = write!(text, "{}{unit}", nanos / size);
+        }
+        nanos %= size;
+    }
+    text
+}
+
+/// Formats a measured time like [`format_duration`], but with two decimals below 10ms.
+#[doc(hidden)]
+pub fn format_latency(duration: Duration) -> String {
+    match duration.as_micros() {
+        micros @ ..10_000 => format!("{}.{:02}ms", micros / 1_000, micros % 1_000 / 10),
+        _ => format_duration(duration),
+    }
+}
+
+/// Formats the difference between two clocks like [`format_latency`], with a sign.
+#[doc(hidden)]
+pub fn format_clock_offset(micros: i64) -> String {
+    let sign = if micros < 0 { '-' } else { '+' };
+    format!("{sign}{}", format_latency(Duration::from_micros(micros.unsigned_abs())))
+}
+
 /// Trims whitespace and byte order marks from both ends.
 pub fn without_margin(text: &str) -> &str {
     text.trim_matches(|character: char| character.is_whitespace() || character == BYTE_ORDER_MARK)

@@ -1,6 +1,6 @@
 //! Reports what a restart, a failover or an eviction will do to locking in a given setup.
 
-use humantime::format_duration;
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::node::DiscoveredPrimary;
 use redlockd_cluster::node::address::topology::Topology;
 use redlockd_engine::membership::MembershipView;
@@ -45,7 +45,7 @@ pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> Str
     }
 
     let [after_restart, after_failover] =
-        [max_ttl, max_ttl + config.get(FAILOVER_MARGIN)].map(format_duration);
+        [max_ttl, max_ttl + config.get(FAILOVER_MARGIN)].map(format_exact_duration);
     note += &match nodes[0].topology() {
         Some(Topology::Slot { .. }) => format!(
             "locking stops for {after_failover} after a restart or an unplanned failover, but \

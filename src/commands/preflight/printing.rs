@@ -1,6 +1,7 @@
 //! Formats a preflight report as text or as JSON.
 
 use redlock_types::shared_reasons;
+use redlock_types::text::{format_clock_offset, format_latency};
 use redlockd_cli::text_width::pad;
 use redlockd_engine::membership::preflight::{
     self, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties,
@@ -128,10 +129,10 @@ impl ReportPrinter<'_> {
             _ => self.marker(probe, server),
         };
         format!(
-            "{:<14} {:>7} us {:>8.1} ms {:<12} {:<12} {marker}",
+            "{:<14} {:>10} {:>11} {:<12} {:<12} {marker}",
             server.version,
-            server.round_trip.as_micros(),
-            server.clock_offset_us as f64 / 1e3,
+            format_latency(server.round_trip),
+            format_clock_offset(server.clock_offset_us),
             server.eviction.as_deref().unwrap_or("unknown"),
             persistence(server)
         )

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::address::topology::{OWN_SENTINEL_ADDRESSES, Topology};
 use redlockd_cluster::node::{
@@ -270,9 +271,9 @@ fn settings_findings(
     if let Some(timeout) = placement.node_timeout
         && failover_margin < 2 * timeout
     {
-        let needed = humantime::format_duration(2 * timeout);
-        let timeout = humantime::format_duration(timeout);
-        let margin = humantime::format_duration(failover_margin);
+        let needed = format_exact_duration(2 * timeout);
+        let timeout = format_exact_duration(timeout);
+        let margin = format_exact_duration(failover_margin);
         found.push(warning(
             "node-timeout",
             "",

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use humantime::{format_duration, parse_duration};
+use humantime::parse_duration;
+use redlock_types::text::format_exact_duration;
 use redlockd_engine::lease::validity::{DriftFactor, ceil_millis};
 use redlockd_engine::lease::{RESERVED_PREFIX, Ttl};
 use redlockd_engine::membership::FencingCounterKind;
@@ -25,8 +26,8 @@ pub(in crate::config) enum InvalidValue {
     Number { min: usize, max: usize },
     #[error(
         "the value must be a duration such as 250ms, 10s or 1h, from {} to {}",
-        format_duration(*.min),
-        format_duration(*.max)
+        format_exact_duration(*.min),
+        format_exact_duration(*.max)
     )]
     Duration { min: Duration, max: Duration },
     #[error("cannot read the file: {0}")]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::node::address::topology::{Topology, join_url_entries};
 use redlockd_cluster::node::address::{Password, ServerAddress};
 use redlockd_engine::membership::FencingCounterKind;
@@ -156,7 +157,7 @@ impl ConfigValidator<'_> {
                 &format!(
                     "the margin must be at least {} with a Sentinel URL, because the old primary \
                      stays writable after a failover",
-                    humantime::format_duration(MIN_SENTINEL_MARGIN)
+                    format_exact_duration(MIN_SENTINEL_MARGIN)
                 ),
             );
         }

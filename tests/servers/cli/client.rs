@@ -217,7 +217,7 @@ async fn invalid_arguments_exit_with_64() {
         (&["acquire", "orders/42", "--ttl", "soon"], &["soon", "--ttl"]),
         (&["acquire", "orders/42", "-o", "xml"], &["xml", "json"]),
         (&["acquire", ""], &["INVALID_ARGUMENT", "name", "empty"]),
-        (&["acquire", "orders/42", "--ttl", "9ms"], &["INVALID_ARGUMENT", "ttl", "9ms", "10 ms"]),
+        (&["acquire", "orders/42", "--ttl", "9ms"], &["INVALID_ARGUMENT", "ttl", "9ms", "10ms"]),
         (&["acquire", "orders/42", "--owner", "a;b"], &["INVALID_ARGUMENT", "owner", "a;b"]),
         (&["get", "redlockd:x"], &["INVALID_ARGUMENT", "name", "redlockd:x"]),
     ];

@@ -104,7 +104,7 @@ async fn invalid_arguments_exit_with_64_and_missing_proxy_with_69() {
 
     let cases: [(&[&str], &[&str]); 5] = [
         (&["--ttl", "9ms"], &["ttl", "10ms"]),
-        (&["--grace", "9s"], &["--grace 9s", "4s 800ms"]),
+        (&["--grace", "9s"], &["--grace 9s", "4.8s"]),
         (&["-n", "-w", "1s"], &["--wait"]),
         (&["--on-lost", "NONE"], &["NONE", "TERM"]),
         (&["--owner", "a;b"], &["INVALID_ARGUMENT", "owner", "a;b"]),

@@ -72,7 +72,7 @@ fn a_cluster_with_two_shards_needs_one_slot() {
     let flags = ["--nodes-timeout", "1s", "--wait", "60s"];
     let single = run_on_nodes("bootstrap", &format!("{}?slots=16383", cluster.url()), &flags);
     assert_contains(&single.stdout, &["1 of 1 node can vote"]);
-    assert_contains(&single.stderr, &["single-node slot-16383", "5m 30s", "limits.max_ttl"]);
+    assert_contains(&single.stderr, &["single-node slot-16383", "5m30s", "limits.max_ttl"]);
     assert_contains(&single.stderr, &["has evicted a key", "repl-backlog-size"]);
 }
 

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::coordinator::acquire::request::{AcquireOptions, CallerInfo};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::NodeGroupRouter;
@@ -17,7 +18,7 @@ use redlockd_engine::operations::long_hold::{HoldRequestMetadata, MAX_HOLD_LIMIT
 use redlockd_engine::waiting::wait_report::HeldLease;
 
 use super::convert::{duration, lock_id, name};
-use super::field_error::{format_days, invalid_field};
+use super::field_error::invalid_field;
 use crate::access::authorization::CallerAuthorizer;
 use crate::proto::{self, proto_duration};
 use crate::session::InvalidField;
@@ -232,11 +233,11 @@ pub(super) fn check_hold_length(
         return invalid_hold(format!("long holds are disabled; raise {setting}"));
     }
     if !(Duration::from_millis(Ttl::SHORTEST_MS)..=longest).contains(&hold_for) {
-        let hold_for = format_days(hold_for);
+        let hold_for = format_exact_duration(hold_for);
         let shortest = Ttl::SHORTEST_MS;
-        let longest = format_days(longest);
+        let longest = format_exact_duration(longest);
         return invalid_hold(format!(
-            "the requested hold is {hold_for}; the allowed range is {shortest} ms to {longest} \
+            "the requested hold is {hold_for}; the allowed range is {shortest}ms to {longest} \
              ({setting})"
         ));
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::coordinator::acquire::request::{AcquireRequest, CallerInfo};
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::admission::permissions::Permission;
@@ -88,8 +89,9 @@ impl AcquireValidator<'_> {
             && hold.as_millis() < spec.min_validity_ms.into()
         {
             let problem = format!(
-                "the maximum hold time of {hold:?} is less than the requested min_validity of {} ms",
-                spec.min_validity_ms
+                "the maximum hold time of {} is less than the requested min_validity of {}",
+                format_exact_duration(hold),
+                format_exact_duration(Duration::from_millis(spec.min_validity_ms))
             );
             return Err(invalid_field("max_hold", problem).into());
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redlock_types::text::{format_duration, format_exact_duration};
 use redlockd_cluster::coordinator::acquire::request::AcquireError;
 use redlockd_cluster::coordinator::{NoQuorum, NoQuorumCause, NodeDiagnostic};
 use redlockd_cluster::metrics::RequestOutcome;
@@ -367,11 +368,11 @@ impl From<AcquireError> for ApiError {
             AcquireError::TooLate { elapsed, ttl } => Self::unavailable(
                 UnavailableCause::TooLate,
                 format!(
-                    "lock acquired too late: acquiring took {} ms of the {} ms TTL, so the \
+                    "lock acquired too late: acquiring took {} of the {} TTL, so the \
                      remaining time is below the requested minimum validity. The lock is being \
                      released; request a longer TTL",
-                    elapsed.as_millis(),
-                    ttl.as_millis()
+                    format_duration(elapsed),
+                    format_exact_duration(ttl.as_duration())
                 ),
                 Vec::new(),
             ),
@@ -392,10 +393,10 @@ impl From<AcquireError> for ApiError {
             }
             AcquireError::Overloaded { expected } => {
                 let message = format!(
-                    "this proxy is overloaded: the request would be queued for about {} ms, which \
+                    "this proxy is overloaded: the request would be queued for about {}, which \
                      is too long for its deadline; nothing was done. Retry later or use another \
                      proxy",
-                    expected.as_millis()
+                    format_duration(expected)
                 );
                 Self { retry_after: Some(expected.max(RETRY_AFTER)), ..Self::exhausted(message) }
             }

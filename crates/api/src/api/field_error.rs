@@ -1,9 +1,5 @@
 //! Helpers for building errors about invalid request fields.
 
-use std::time::Duration;
-
-use humantime::format_duration;
-
 #[doc(hidden)]
 pub use crate::compat::aliases::api_field_error::*;
 use crate::session::InvalidField;
@@ -34,17 +30,5 @@ pub fn abbreviate(text: &str) -> String {
     match text.char_indices().nth(60) {
         Some((end, _)) => format!("{}..", &text[..end]),
         None => text.to_owned(),
-    }
-}
-
-/// Formats a duration, as a number of days if it is whole days. `humantime` would show 35 days as a
-/// month and some hours.
-pub(super) fn format_days(duration: Duration) -> String {
-    let days = duration.as_secs() / 86_400;
-    let rest_ms = duration.as_millis() % 86_400_000;
-    if days > 0 && rest_ms == 0 {
-        format!("{days}d")
-    } else {
-        format_duration(duration).to_string()
     }
 }

@@ -6,7 +6,9 @@
 //! to another group.
 
 use std::pin::pin;
+use std::time::Duration;
 
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::coordinator::NoQuorum;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, prefix_migration::MigrationStartError};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
@@ -210,8 +212,8 @@ fn migration_error(why: MigrationStartError, group: &str, lost: Option<&str>) ->
         MigrationStartError::TooSoon(left) => {
             let message = format!(
                 "cannot migrate this name prefix yet: its previous node group may still hold \
-                 leases from an earlier migration; retry in {} s",
-                left.as_secs() + 1
+                 leases from an earlier migration; retry in {}",
+                format_exact_duration(Duration::from_secs(left.as_secs() + 1))
             );
             ApiError {
                 retry_after: Some(left),

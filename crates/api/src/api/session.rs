@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{Stream, StreamExt as _};
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::coordinator::acquire::request::CallerInfo;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
@@ -220,8 +221,9 @@ fn options(open: proto::SessionOpen) -> Result<SessionOptions, InvalidField> {
         return Err(invalid_field(
             "reattach",
             format!(
-                "the time allowed for resuming the session is {reattach:?}; the maximum is \
-                 {MAX_REATTACH:?}"
+                "the time allowed for resuming the session is {}; the maximum is {}",
+                format_exact_duration(reattach),
+                format_exact_duration(MAX_REATTACH)
             ),
         ));
     }
@@ -242,7 +244,11 @@ fn max_hold(max_hold: Option<prost_types::Duration>) -> Result<Option<Duration>,
     match max_hold.map(|hold| convert::duration("max_hold", hold)).transpose()? {
         Some(hold) if hold < shortest => Err(invalid_field(
             "max_hold",
-            format!("the maximum hold time is {hold:?}; it must be at least {shortest:?}"),
+            format!(
+                "the maximum hold time is {}; it must be at least {}",
+                format_exact_duration(hold),
+                format_exact_duration(shortest)
+            ),
         )),
         hold => Ok(hold),
     }
@@ -402,7 +408,7 @@ fn failed(request: u64, why: SessionFailure) -> proto::SessionFailed {
             ErrorCode::FailedPrecondition,
             format!(
                 "cannot renew the lease: the requested TTL is too short. The TTL is measured \
-                 from the client's last message; request a TTL that is at least {} ms longer",
+                 from the client's last message; request a TTL that is at least {}ms longer",
                 Ttl::SHORTEST_MS
             ),
         ),

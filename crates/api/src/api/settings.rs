@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use humantime::format_duration;
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::node::address::ServerAddress;
 use redlockd_engine::admission::permissions::Permission;
@@ -136,9 +136,9 @@ impl Api {
 }
 
 fn max_ttl_out_of_range(given: std::time::Duration, default_ttl: Ttl) -> ApiError {
-    let given = format_duration(given);
-    let least = format_duration(default_ttl.as_duration());
-    let most = format_duration(Ttl::LONGEST.as_duration());
+    let given = format_exact_duration(given);
+    let least = format_exact_duration(default_ttl.as_duration());
+    let most = format_exact_duration(Ttl::LONGEST.as_duration());
     let problem = format!(
         "{given} is out of range; choose a value from {least} (limits.default_ttl) to {most}"
     );

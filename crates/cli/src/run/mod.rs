@@ -15,6 +15,7 @@ use std::time::Duration;
 use clap::Args;
 use nix::sys::signal::Signal;
 use redlock_client::{AcquireError, Client, Contended, Lease, LockRequest, Released};
+use redlock_types::text::format_exact_duration;
 use redlock_types::{clock, text};
 use tokio::time::Instant;
 
@@ -265,9 +266,9 @@ impl TerminationPolicy {
         let grace = args.grace.unwrap_or_else(|| (args.ttl / 4).min(MAX_DEFAULT_GRACE).min(most));
 
         if grace > most {
-            let grace = humantime::format_duration(grace);
-            let most = humantime::format_duration(most);
-            let ttl = humantime::format_duration(args.ttl);
+            let grace = format_exact_duration(grace);
+            let most = format_exact_duration(most);
+            let ttl = format_exact_duration(args.ttl);
             return Err(CliError::usage(format!(
                 "--grace {grace} is too long: the maximum is {most} with --ttl {ttl}"
             )));
@@ -275,7 +276,7 @@ impl TerminationPolicy {
         if args.max_hold.is_some_and(|max_hold| max_hold <= grace + margin) {
             return Err(CliError::usage(format!(
                 "--max-hold must be longer than --grace, which is {}",
-                humantime::format_duration(grace)
+                format_exact_duration(grace)
             )));
         }
 

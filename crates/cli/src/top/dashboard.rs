@@ -5,7 +5,7 @@ use redlock_proto::{
     Deadlock, DeadlockMember, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse,
     NodeRole, NodeState, NodeStatus, OverviewResponse, OwnerShare, WaitingLine,
 };
-use redlock_types::text;
+use redlock_types::text::{self, format_latency};
 
 use crate::table::{Alignment, Table, wrapped_to};
 use crate::text_width::truncate;
@@ -269,9 +269,7 @@ fn share(share: &OwnerShare) -> [String; 2] {
 
 fn node(node: &NodeStatus) -> [String; 3] {
     let took = match from_proto(node.round_trip) {
-        Some(took) if node.state() == NodeState::Up => {
-            format!("{:.1} ms", took.as_secs_f64() * 1e3)
-        }
+        Some(took) if node.state() == NodeState::Up => format_latency(took),
         _ => String::new(),
     };
     let name = if node.role() == NodeRole::Fence {

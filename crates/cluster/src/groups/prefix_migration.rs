@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join;
+use redlock_types::text::format_exact_duration;
 use redlockd_engine::keyspace::routing_table::{
     MigrationPhase, PrefixMigrationError, RoutingTable,
 };
@@ -291,9 +292,10 @@ async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuoru
     let needed = from.longest_lease();
     let allowed = to.longest_lease();
     if allowed < needed {
+        let [allowed, needed] = [allowed, needed].map(format_exact_duration);
         let message = format!(
-            "the destination group's stored max_ttl is lower than that of group {0} ({allowed:?} \
-             instead of {needed:?}, including drift); run `redlockd limits set --max-ttl` to give \
+            "the destination group's stored max_ttl is lower than that of group {0} ({allowed} \
+             instead of {needed}, including drift); run `redlockd limits set --max-ttl` to give \
              all groups the same value",
             from.name
         );

@@ -7,7 +7,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlock_types::text::format_duration;
+use redlock_types::text::{
+    format_clock_offset, format_duration, format_exact_duration, format_latency,
+};
 
 use super::ReplicationInfo;
 use crate::nodes::membership_record::ANONYMOUS;
@@ -456,19 +458,19 @@ fn check_server(
     }
 
     if server.clock_offset_us.abs() > MAX_CLOCK_OFFSET_US {
-        let seconds = server.clock_offset_us as f64 / 1e6;
+        let offset = format_clock_offset(server.clock_offset_us);
         collector.add(
             "clock-offset",
-            format!("the server's clock is {seconds:+.1} s off from the proxy's"),
+            format!("the server's clock is {offset} off from the proxy's"),
             "Run a time synchronization service (chrony, ntpd) on both machines",
         );
     }
     if server.round_trip * 2 > timeout {
-        let took = server.round_trip.as_secs_f64() * 1e3;
-        let bound = timeout.as_millis();
+        let took = format_latency(server.round_trip);
+        let bound = format_exact_duration(timeout);
         collector.add(
             "round-trip",
-            format!("a round trip took {took:.1} ms, and the node timeout is {bound} ms"),
+            format!("a round trip took {took}, and the node timeout is {bound}"),
             "Move the proxy closer to the node, or increase nodes.timeout",
         );
     }

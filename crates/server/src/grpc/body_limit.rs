@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, Request};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use redlock_types::text::format_exact_duration;
 use tokio::time::Sleep;
 use tonic::Status;
 
@@ -154,8 +155,8 @@ where
         }
 
         let message = format!(
-            "the request body was not received within {} ms; nothing was done",
-            self.time_limit.as_millis()
+            "the request body was not received within {}; nothing was done",
+            format_exact_duration(self.time_limit)
         );
         Poll::Ready(Some(Err(Status::deadline_exceeded(message))))
     }

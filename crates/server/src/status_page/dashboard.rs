@@ -1,7 +1,8 @@
 //! Renders the status page's dashboard (health, held locks, waiters and nodes).
 
+use redlock_types::text::format_latency;
 use redlockd_format::counts::{lock_count_summary, number};
-use redlockd_format::duration::{format_proto_duration, from_proto};
+use redlockd_format::duration::{format_proto_duration, format_proto_offset, from_proto};
 use redlockd_format::health::{HealthSummary, failing_nodes_first, loss_history, state_name};
 use redlockd_format::lock_tables::LockTables;
 use redlockd_format::settings;
@@ -226,22 +227,15 @@ fn node_row(row: &mut HtmlBuilder, node: &NodeStatus) {
     });
 
     let round_trip = match from_proto(node.round_trip) {
-        Some(time) if node.state() == NodeState::Up => {
-            format!("{:.1} ms", time.as_secs_f64() * 1e3)
-        }
+        Some(time) if node.state() == NodeState::Up => format_latency(time),
         _ => String::new(),
     };
     number_cell(row, round_trip);
 
-    let clock_offset = node.clock_offset.map(format_clock_offset).unwrap_or_default();
+    let clock_offset = format_proto_offset(node.clock_offset);
     row.leaf("td", &[("class", &"number wide")], clock_offset);
     row.leaf("td", &[("class", &"number wide")], format_proto_duration(node.uptime));
     row.leaf("td", &[("class", &"wide")], &node.version);
-}
-
-fn format_clock_offset(offset: prost_types::Duration) -> String {
-    let tenths_of_ms = offset.seconds * 10_000 + i64::from(offset.nanos) / 100_000;
-    format!("{:+.1} ms", tenths_of_ms as f64 / 10.0)
 }
 
 #[cfg(test)]

@@ -58,11 +58,11 @@ async fn acquire_errors_name_the_field_value_and_limit() {
             "name",
             &["redlockd:member", "reserved"],
         ),
-        (request_with(|r| r.ttl = seconds(0)), "ttl", &["0", "10 ms", "1m"]),
-        (request_with(|r| r.ttl = millis(9)), "ttl", &["9ms", "10 ms", "1m"]),
-        (request_with(|r| r.ttl = millis(60_001)), "ttl", &["60.001s", "10 ms", "1m", "max_ttl"]),
+        (request_with(|r| r.ttl = seconds(0)), "ttl", &["0", "10ms", "1m"]),
+        (request_with(|r| r.ttl = millis(9)), "ttl", &["9ms", "10ms", "1m"]),
+        (request_with(|r| r.ttl = millis(60_001)), "ttl", &["1m0.001s", "10ms", "1m", "max_ttl"]),
         (request_with(|r| r.ttl = negative), "ttl", &["-1"]),
-        (request_with(|r| r.wait = seconds(3_601)), "wait", &["3601s", "1h"]),
+        (request_with(|r| r.wait = seconds(3_601)), "wait", &["1h1s", "1h"]),
         (request_with(|r| r.wait = negative), "wait", &["-1"]),
         (request_with(|r| r.owner = long_owner), "owner", &["129", "128"]),
         (request_with(|r| r.owner = "ann;bob".to_owned()), "owner", &["ann;bob", "';'"]),
@@ -77,12 +77,8 @@ async fn acquire_errors_name_the_field_value_and_limit() {
             "attempt",
             &["2147483648", "2147483647"],
         ),
-        (request_with(|r| r.min_validity = seconds(0)), "min_validity", &["0", "1 ms"]),
-        (
-            request_with(|r| r.min_validity = millis(10_001)),
-            "min_validity",
-            &["10.001s", "10000 ms"],
-        ),
+        (request_with(|r| r.min_validity = seconds(0)), "min_validity", &["0", "1ms"]),
+        (request_with(|r| r.min_validity = millis(10_001)), "min_validity", &["10.001s", "(10s)"]),
         (request_with(|r| r.min_validity = negative), "min_validity", &["-1"]),
     ];
 
@@ -196,8 +192,8 @@ async fn renew_and_get_errors_name_the_field_value_and_limit() {
     let held = granted(&mut client, request_for("kept")).await;
 
     for (ttl, fragments) in [
-        (millis(0), ["0", "10 ms"]),
-        (millis(9), ["9ms", "10 ms"]),
+        (millis(0), ["0", "10ms"]),
+        (millis(9), ["9ms", "10ms"]),
         (Some(prost_types::Duration { seconds: 0, nanos: -5 }), ["-5", "must not be negative"]),
     ] {
         let request =

@@ -107,7 +107,7 @@ async fn incomplete_requests_time_out_but_idle_connections_do_not() {
     );
 
     assert_eq!(head_response, "", "its connection ends");
-    assert_contains(&body_response, &["504", "deadline_exceeded", "not received within 10000 ms"]);
+    assert_contains(&body_response, &["504", "deadline_exceeded", "not received within 10s"]);
     assert_contains(&send_and_read_until(&mut idle, &whole, "}\n").await, &["200 OK"]);
 }
 

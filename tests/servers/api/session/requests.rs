@@ -140,7 +140,7 @@ async fn invalid_messages_fail_without_ending_the_stream() {
         request: Some(request),
         max_hold: millis(500),
     }));
-    assert_contains(&session.failed(seq).await.1, &["max_hold", "500ms", "501 ms"]);
+    assert_contains(&session.failed(seq).await.1, &["max_hold", "500ms", "501ms"]);
 
     let seq = session.send(ClientMessage::Open(SessionOpen::default()));
     assert_contains(&session.failed(seq).await.1, &["open", "first message"]);

@@ -87,7 +87,7 @@ async fn a_renewal_that_outlasts_its_ttl_is_unavailable_and_keeps_the_lease() {
             .renew(proto::RenewRequest { lock_id: lock_id.clone(), ttl: millis(50), downgrade })
             .await
             .unwrap_err();
-        assert_unavailable(&status, &["50 ms TTL"]);
+        assert_unavailable(&status, &["50ms TTL"]);
         assert!(is_held(&mut client, &lock_id).await);
     }
 

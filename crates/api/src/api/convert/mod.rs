@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Duration as ProtoDuration;
+use redlock_types::text::format_exact_duration;
 use redlockd_cluster::coordinator::acquire::request::{AcquireRequest, CallerInfo};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::inspection::lock_listing::LockPageQuery;
@@ -16,7 +17,7 @@ use redlockd_engine::lease::{
 use redlockd_engine::operations::semaphore::{MAX_NAME_BYTES, MAX_SLOTS};
 use tokio::time::Instant;
 
-use super::field_error::{abbreviate, format_days, invalid_field};
+use super::field_error::{abbreviate, invalid_field};
 use super::page_token;
 pub use crate::compat::aliases::api_convert::acquire;
 #[doc(hidden)]
@@ -198,11 +199,12 @@ pub fn ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, Inva
     let duration = duration("ttl", field)?;
     let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Ttl::from_millis(ms, bounds.longest).ok_or_else(|| {
-        let longest = humantime::format_duration(bounds.longest.as_duration());
+        let duration = format_exact_duration(duration);
+        let longest = format_exact_duration(bounds.longest.as_duration());
         invalid_field(
             "ttl",
             format!(
-                "the requested TTL is {duration:?}; the allowed range is {} ms to {longest} \
+                "the requested TTL is {duration}; the allowed range is {}ms to {longest} \
                  (limits.max_ttl)",
                 Ttl::SHORTEST_MS
             ),
@@ -256,11 +258,12 @@ fn keep_for_within(
 ) -> Result<Duration, InvalidField> {
     let keep_for = field.map(|field| duration("keep_for", field)).transpose()?.unwrap_or_default();
     if keep_for > longest {
-        let longest = format_days(longest);
+        let keep_for = format_exact_duration(keep_for);
+        let longest = format_exact_duration(longest);
         return Err(invalid_field(
             "keep_for",
             format!(
-                "the lock cannot stay reserved for {keep_for:?} after its release; the maximum is \
+                "the lock cannot stay reserved for {keep_for} after its release; the maximum is \
                  {longest}"
             ),
         ));
@@ -271,9 +274,10 @@ fn keep_for_within(
 fn wait(field: Option<ProtoDuration>) -> Result<Duration, InvalidField> {
     let wait = field.map(|field| duration("wait", field)).transpose()?.unwrap_or_default();
     if wait > MAX_WAIT {
+        let wait = format_exact_duration(wait);
         return Err(invalid_field(
             "wait",
-            format!("the requested wait time is {wait:?}; the maximum is 1h"),
+            format!("the requested wait time is {wait}; the maximum is 1h"),
         ));
     }
     Ok(wait)
@@ -284,12 +288,13 @@ fn min_validity(field: Option<ProtoDuration>, ttl: Ttl) -> Result<u64, InvalidFi
     let duration = duration("min_validity", field)?;
     let ms = u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
     if !(1..=ttl.as_millis()).contains(&ms) {
+        let duration = format_exact_duration(duration);
         return Err(invalid_field(
             "min_validity",
             format!(
-                "the requested minimum validity is {duration:?}; the allowed range is 1 ms to the \
-                 TTL ({} ms)",
-                ttl.as_millis()
+                "the requested minimum validity is {duration}; the allowed range is 1ms to the \
+                 TTL ({})",
+                format_exact_duration(ttl.as_duration())
             ),
         ));
     }
@@ -302,7 +307,9 @@ pub fn duration(field: &'static str, duration: ProtoDuration) -> Result<Duration
     Duration::try_from(duration).map_err(|_| {
         invalid_field(
             field,
-            format!("the duration must not be negative, but is {seconds} s and {nanos} ns"),
+            format!(
+                "the duration must not be negative, but has seconds = {seconds} and nanos = {nanos}"
+            ),
         )
     })
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, SystemTime};
 
+use redlock_types::text::format_duration;
 use redlockd_cluster::metrics::Metrics;
 use redlockd_cluster::node::time_and_random::Env;
 use serde_json::Value;
@@ -135,8 +136,8 @@ impl AuditLog {
                 written.unwrap_or_else(|_| Err("the audit writer thread has exited".to_owned()))
             }
             () = timeout => {
-                let seconds = CONFIRM_TIMEOUT.as_secs();
-                Err(format!("the write to the audit log timed out after {seconds} s"))
+                let timeout = format_duration(CONFIRM_TIMEOUT);
+                Err(format!("the write to the audit log timed out after {timeout}"))
             }
         }
     }

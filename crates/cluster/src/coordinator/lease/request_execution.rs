@@ -5,6 +5,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::text::format_exact_duration;
 use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity, ceil_millis};
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::mutant;
@@ -349,10 +350,10 @@ impl RunningLeaseRequest {
             coordinator.metrics.lease_lost(LossReason::TooLate);
         }
 
-        let took_ms = ceil_millis(spent.elapsed);
-        let ttl_ms = ttl.as_millis();
+        let took = format_exact_duration(Duration::from_millis(ceil_millis(spent.elapsed)));
+        let ttl = format_exact_duration(ttl.as_duration());
         self.discard_votes(&format!(
-            "the renewal took {took_ms} ms, so no usable time is left of its {ttl_ms} ms TTL; \
+            "the renewal took {took}, so no usable time is left of its {ttl} TTL; \
              retry, or use a longer TTL"
         ))
     }

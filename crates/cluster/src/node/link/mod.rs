@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
+use redlock_types::text::format_duration;
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::voting::reply::Reply;
@@ -514,7 +515,7 @@ impl NodeLink {
     /// Formats one of the link's timeouts for an error, with the setting that it is derived from.
     fn describe_timeout(&self, timeout: Duration) -> String {
         let setting = if self.membership.is_some() { "nodes.timeout" } else { "fencing.timeout" };
-        format!("{} ms (see {setting})", timeout.as_millis())
+        format!("{} (see {setting})", format_duration(timeout))
     }
 
     fn state(&self) -> MutexGuard<'_, LinkState> {

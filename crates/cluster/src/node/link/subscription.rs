@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use redlock_types::text::format_duration;
 use redlockd_engine::waiting::backoff::Backoff;
 use tokio::sync::Notify;
 
@@ -199,7 +200,7 @@ async fn with_timeout<T>(
         biased;
         outcome = work => outcome,
         () = env.sleep_until(env.now() + bound) => {
-            Err(ConnectionError::Closed(format!("the pub/sub connection timed out after {} ms", bound.as_millis()).into()))
+            Err(ConnectionError::Closed(format!("the pub/sub connection timed out after {}", format_duration(bound)).into()))
         }
     }
 }
