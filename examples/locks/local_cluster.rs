@@ -45,7 +45,7 @@ impl LocalCluster {
             stage.proxies.push(proxy);
         }
         println!(
-            "started {NODES} Redis lock nodes, a fencing counter and {proxies} redlockd instance(s)"
+            "started {NODES} Redis lock nodes, a counter server and {proxies} redlockd instance(s)"
         );
         Ok(stage)
     }

@@ -127,7 +127,7 @@ fn start_shard(
             // `shard_metrics` registers these whenever the counter has an address.
             let events = metrics
                 .fence()
-                .expect("metrics for the fencing counter must exist when it has an address");
+                .expect("metrics for the counter server must exist when it has an address");
             let fence = factory.link(0, address, config.fencing.timeout, events, None);
             all_links.push(fence.clone());
 

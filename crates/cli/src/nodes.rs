@@ -146,7 +146,7 @@ fn table<'a>(servers: impl Iterator<Item = &'a NodeStatus>, group: Option<&Group
     let mut lines = vec![TABLE.row(&["NODE", "STATE", "ROUND TRIP", "CLOCK", "UPTIME", "VERSION"])];
     lines.extend(nodes.iter().map(|node| rows(node)));
     if !counter.is_empty() {
-        lines.push("FENCING COUNTER".to_owned());
+        lines.push("COUNTER SERVER".to_owned());
         lines.extend(counter.iter().map(|node| rows(node)));
     }
 

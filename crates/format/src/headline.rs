@@ -109,7 +109,7 @@ fn groups_of(nodes: &ListNodesResponse) -> Vec<GroupStatus> {
         not_ready.push("too few nodes can vote".to_owned());
     }
     if counters.iter().any(|counter| counter.state() != NodeState::Up) {
-        not_ready.push("the fencing counter is unavailable".to_owned());
+        not_ready.push("the counter server is unavailable".to_owned());
     }
 
     let nodes = lock_nodes.len() as u32;

@@ -246,7 +246,7 @@ impl<'a> Problem<'a> {
 impl fmt::Display for Problem<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.servers[0].role() == NodeRole::Fence {
-            f.write_str("The fencing counter ")?;
+            f.write_str("The counter server ")?;
         }
         let verb = if self.addresses.contains(", ") { "are" } else { "is" };
         write!(f, "{} {verb} {}", self.addresses, self.condition)
@@ -276,7 +276,7 @@ fn step(servers: &[&NodeStatus]) -> Option<String> {
 
     Some(match (first.state(), first.role()) {
         (NodeState::Down, NodeRole::Fence) => format!(
-            "Restart the fencing counter's Redis server at {names}, or start an empty server at \
+            "Restart the counter server at {names}, or start an empty server at \
              that address. Fencing tokens keep increasing either way."
         ),
         (NodeState::Down, _) if !first.primary.is_empty() => format!(
@@ -515,11 +515,11 @@ mod tests {
             NodeStatus { role: NodeRole::Fence.into(), ..node(9, NodeState::Down, "refused") };
         let nodes = ListNodesResponse { nodes: vec![fence], ..ListNodesResponse::default() };
         let bad = summarize_health(
-            &overview(&["the fencing counter at r9:6379 is unreachable"], 5),
+            &overview(&["the counter server at r9:6379 is unreachable"], 5),
             Some(&nodes),
         );
         assert!(
-            bad.wrong[0].starts_with("The fencing counter r9:6379")
+            bad.wrong[0].starts_with("The counter server r9:6379")
                 && bad.step.unwrap().contains("tokens keep increasing")
         );
     }

@@ -244,7 +244,7 @@ impl ConfigValidator<'_> {
         let Some(url) = self.read(&settings::FENCING_URL)? else {
             return self.invalid(
                 &settings::FENCING_URL,
-                "fencing.url is not set; specify the Redis server for the fencing counter, such as \
+                "fencing.url is not set; specify the URL of the counter server, such as \
                  redis://fence:6379, or set fencing.counter to quorum",
             );
         };

@@ -389,7 +389,7 @@ async fn nodes_has_a_line_for_each_server() {
     }
     assert_contains(
         &table,
-        &["down", "refused", "2 of 3 nodes can vote", "(quorum: 2)", "FENCING COUNTER"],
+        &["down", "refused", "2 of 3 nodes can vote", "(quorum: 2)", "COUNTER SERVER"],
     );
 }
 

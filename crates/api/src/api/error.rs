@@ -360,7 +360,7 @@ impl From<AcquireError> for ApiError {
             AcquireError::NoQuorum(no_quorum) => no_quorum.into(),
             AcquireError::NoToken(diagnostic) => Self::unavailable(
                 UnavailableCause::NoFencingToken,
-                "no fencing token: the fencing counter has failed, so the lock is being \
+                "no fencing token could be issued, so the lock is being \
                  released. Use TOKEN_REQUIREMENT_BEST_EFFORT if a lock without a token is \
                  acceptable",
                 vec![diagnostic],

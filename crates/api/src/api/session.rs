@@ -357,9 +357,7 @@ fn granted(
     let fencing = match (id.token.map(Token::get), no_token) {
         (Some(token), _) => Fencing::FencingToken(token),
         (None, Some(why)) => Fencing::NoToken(proto::NoToken {
-            reason: format!(
-                "no fencing token was issued because the fencing counter failed: {why}"
-            ),
+            reason: format!("no fencing token could be issued: {why}"),
         }),
         (None, None) => Fencing::NoToken(convert::granted_without_token()),
     };

@@ -451,7 +451,7 @@ impl Coordinator {
             let is_ignored = check.ignores_counter && self.counter_has_worked();
             if !is_ignored && !check.accepts(link) {
                 let problem = if link.is_up() { "rejects writes" } else { "is unreachable" };
-                reasons.push(format!("the fencing counter at {} {problem}", link.address()));
+                reasons.push(format!("the counter server at {} {problem}", link.address()));
             }
             reasons.extend(fence.conflict());
         }

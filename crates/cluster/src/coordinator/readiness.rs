@@ -101,7 +101,7 @@ impl Coordinator {
         for _ in 0..2 {
             counter.request(Arc::new(ProbeTokenReceiver(sender.clone())));
             if let Err(error) = receiver.recv().await.unwrap_or(Err(NodeErrorKind::NotAwaited)) {
-                let message = format!("the fencing counter issued no token: {error}");
+                let message = format!("the counter server issued no token: {error}");
                 return Err(NoQuorum {
                     needed: 1,
                     nodes: vec![NodeDiagnostic::new(counter.link().address().clone(), message)],

@@ -204,7 +204,7 @@ fn node_row(row: &mut HtmlBuilder, node: &NodeStatus) {
     row.tag("td", &[], |cell| {
         cell.text(&node.node);
         if node.role() == NodeRole::Fence {
-            cell.leaf("small", &[], "fencing counter");
+            cell.leaf("small", &[], "counter server");
         } else if !node.name.is_empty() && node.name != node.node {
             cell.leaf("small", &[], format!("name: {}", node.name));
         }

@@ -55,7 +55,7 @@ async fn a_move_is_refused_while_either_counter_issues_no_token() {
 
     for counter in [groups.eu.counter(), groups.default.counter()] {
         counter.cli(&["ACL", "SETUSER", "default", "-set"]);
-        let reason = format!("{}: the fencing counter issued no token", counter.address());
+        let reason = format!("{}: the counter server issued no token", counter.address());
         assert_move_is_refused(&proxy, &lease, &reason).await;
         counter.cli(&["ACL", "SETUSER", "default", "+set"]);
     }

@@ -40,9 +40,7 @@ pub fn granted(grant: &Grant, validity: Validity, served_for: Duration) -> proto
     let fencing = match &grant.token {
         Ok(token) => Fencing::FencingToken(token.get()),
         Err(why) => Fencing::NoToken(proto::NoToken {
-            reason: format!(
-                "no fencing token was issued because the fencing counter failed: {why}"
-            ),
+            reason: format!("no fencing token could be issued: {why}"),
         }),
     };
 

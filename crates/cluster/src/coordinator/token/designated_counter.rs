@@ -196,10 +196,10 @@ impl CounterServerClient {
             match &error {
                 _ if error == last_error => {}
                 Some((why, true)) => {
-                    warn!(%node, %why, "the fencing counter is unavailable; retrying")
+                    warn!(%node, %why, "the counter server is unavailable; retrying")
                 }
                 Some((why, false)) => {
-                    info!(%node, %why, "the fencing counter is waiting for a quorum of Redis \
+                    info!(%node, %why, "the counter server is waiting for a quorum of Redis \
                          nodes that can vote")
                 }
                 None => {}
@@ -342,7 +342,7 @@ impl CounterServerClient {
         let install = Operation::AssignBlock { key: self.key.clone(), count, end, replid };
         match self.ask_counter(install).await.0 {
             Reply::Tokens { last, block_end, run_id } => {
-                info!(node = %self.link.address(), end, "the fencing counter started a new range \
+                info!(node = %self.link.address(), end, "the counter server started a new range \
                     of tokens");
                 Ok(Some(TokenBatch { last, block_end, owner: run_id }))
             }
@@ -382,9 +382,9 @@ impl CounterServerClient {
             .unwrap_or_default();
         NodeErrorKind::ServerError(
             format!(
-                "the fencing counter reserved new token ranges too often; the next one is allowed \
+                "the counter server reserved new token ranges too often; the next one is allowed \
                  in {}. This proxy uses the Redis server with run_id {ours}, and the latest \
-                 range went to run_id {other}. If these differ, the counter's hostname resolves to \
+                 range went to run_id {other}. If these differ, the server's hostname resolves to \
                  two servers",
                 redlock_types::text::format_duration(after)
             )
@@ -425,8 +425,8 @@ impl CounterServerClient {
         let known = self.min_block_end.fetch_max(later, Ordering::Relaxed);
         if known < later && !self.is_reconnecting() {
             self.state().resolved_at = Some(self.env.now());
-            warn!(node = %self.link.address(), "another fencing counter has reserved a newer range \
-                of tokens; resolving the counter's hostname again");
+            warn!(node = %self.link.address(), "another counter server has reserved a newer range \
+                of tokens; resolving the hostname again");
             self.link.request_reconnect();
         }
     }
@@ -542,7 +542,7 @@ impl CounterServerClient {
 
         let Some(tokens) = fencing::token_range(*last, receivers.len()) else {
             let why =
-                format!("the fencing counter value {last} does not yield valid fencing tokens");
+                format!("the counter server's value {last} does not yield valid fencing tokens");
             return self.fail(&receivers, &NodeErrorKind::ServerError(why.into()));
         };
 
