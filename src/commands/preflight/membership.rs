@@ -123,10 +123,10 @@ impl StoredMembership {
 
         if is_wrong_server {
             finding.advice = "Until then, the proxy does not use this server".to_owned();
-        }
-        // A mere warning means that a quorum works with this configuration.
-        if finding.severity == FindingSeverity::Unsafe {
-            finding.advice = format!("{}. {STARTING_OVER}", finding.advice);
+            // A mere warning means that a quorum works with this configuration.
+            if finding.severity == FindingSeverity::Unsafe {
+                finding.advice = format!("{}. {STARTING_OVER}", finding.advice);
+            }
         }
     }
 }
@@ -198,7 +198,8 @@ fn marker(
     match view.vote_status(node, NOW) {
         // A block can end by itself, so it must not prevent a start.
         VoteStatus::Foreign(why) if view.blocked_message(node).is_none() => {
-            MembershipStatus::Foreign(why.to_string())
+            // A finding has its own label.
+            MembershipStatus::Foreign(why.trim_start_matches("unfit: ").to_owned())
         }
         VoteStatus::Votes
         | VoteStatus::Unread

@@ -7,9 +7,11 @@
 
 use std::sync::Arc;
 
+use redlock_types::shared_reasons;
 use redlockd_cli::output;
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
+pub(super) use redlockd_engine::membership::preflight::STARTING_OVER;
 use redlockd_engine::membership::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
@@ -38,10 +40,6 @@ const MAX_CORRECTIONS: usize = 3;
 /// The warnings that can keep a reachable server from voting after a bootstrap.
 const BOOTSTRAP_OBSTACLES: [&str; 5] =
     ["permission", "writes", "capability", "foreign", "settings"];
-
-/// The remedy for servers that store the settings of an earlier attempt to set them up.
-pub(super) const STARTING_OVER: &str =
-    "If the servers' data is only left from a trial, see docs/troubleshooting.md#starting-over";
 
 /// The result of the preflight checks on all configured servers.
 #[derive(Debug)]
@@ -330,10 +328,18 @@ fn refuse_unsafe(
         return Ok(());
     }
 
+    // The name `foreign` would explain nothing here, and is never suggested for `--allow-unsafe`.
+    let (foreign, others): (Vec<_>, Vec<_>) =
+        refused.into_iter().partition(|finding| finding.name == "foreign");
+    let mut lines = shared_reasons::lines(foreign.iter().map(|finding| {
+        (&finding.node, format!("{}. {}", finding.value.trim_end_matches('.'), finding.advice))
+    }));
+    lines.extend(finding_lines(others));
+
     let alternative = override_advice(findings, has_spare_servers).unwrap_or_default();
     Err(format!(
         "{}\nrefusing this configuration because locks would not be safe; fix these findings{alternative}",
-        finding_lines(refused).join("\n")
+        lines.join("\n")
     ))
 }
 

@@ -178,6 +178,11 @@ pub const UNSAFE_FINDINGS: [&str; 8] = [
 /// The name of the check that fails if clients' access tokens would cross the network unencrypted.
 pub const PLAINTEXT_TOKENS: &str = "plaintext-tokens";
 
+/// The remedy for servers that store the settings of an earlier attempt to set them up.
+#[doc(hidden)]
+pub const STARTING_OVER: &str =
+    "If the servers' data is only left from a trial, see docs/troubleshooting.md#starting-over";
+
 /// The oldest supported Redis version, as major and minor. The scripts need `SET .. KEEPTTL`.
 const MIN_REDIS_VERSION: [u64; 2] = [6, 0];
 
@@ -556,14 +561,13 @@ fn check_lock_node(collector: &mut FindingCollector<'_>, server: &ServerProperti
 
     match &server.marker {
         MembershipStatus::None | MembershipStatus::Member => {}
-        MembershipStatus::Joining(why) => {
-            collector.add("quarantined", why.clone(), "Keep a proxy running, which recovers the node and lets it vote again")
-        }
-        MembershipStatus::Foreign(why) => collector.add(
-            "foreign",
+        MembershipStatus::Joining(why) => collector.add(
+            "quarantined",
             why.clone(),
-            "Correct the configuration of this proxy so that it matches the cluster settings stored on the node",
+            "Keep a proxy running, which recovers the node and lets it vote again",
         ),
+        // The reason has its own remedy.
+        MembershipStatus::Foreign(why) => collector.add("foreign", why.clone(), STARTING_OVER),
     }
 }
 

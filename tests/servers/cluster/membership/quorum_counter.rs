@@ -98,7 +98,7 @@ async fn counter_type_mismatch_is_refused_and_can_be_migrated() {
     serve.args(["--nodes-urls", &cluster.urls().join(",")]).args(QUORUM);
     let refused = CommandOutput::from(serve.output().unwrap());
     assert_eq!(refused.code, 69, "{}", refused.stderr);
-    assert_contains(&refused.stderr, &["foreign", "#changing-the-fencing-counter-type"]);
+    assert_contains(&refused.stderr, &["--fencing-url", "#changing-the-fencing-counter-type"]);
 
     // Follow the error's advice: stop every proxy, delete the membership records and wait out the
     // quarantine.
