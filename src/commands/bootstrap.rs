@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{UNAVAILABLE, output_exit_code, report_config_errors, runtime};
 use crate::commands::args::BootstrapArgs;
-use crate::commands::preflight::{self, BootstrapReport, STARTING_OVER};
+use crate::commands::preflight::{self, BootstrapReport, STARTING_OVER, UsedCounter};
 use crate::config::ProxyConfig;
 use crate::proxy::{self, GroupTask};
 
@@ -59,7 +59,7 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
 
 async fn until_all_vote(config: &ProxyConfig, wait: Duration) -> Result<usize, proxy::StartError> {
     let report = preflight::must_be_safe_to_bootstrap(config).await?;
-    let mut bootstrap = Bootstrap::new(config)?;
+    let mut bootstrap = Bootstrap::new(config, wait)?;
     bootstrap.on_report(report);
 
     let mut outcome = timeout(wait.min(OUTAGE_NOTICE_DELAY), bootstrap.complete(config)).await;
@@ -82,10 +82,14 @@ struct Bootstrap {
     printed_notes: HashSet<String>,
     /// The servers that keep a group from starting.
     unreachable: Vec<Arc<str>>,
+    /// The counter servers that keep a group from voting within `wait`, so that it is not started.
+    used_counters: Vec<UsedCounter>,
+    /// The value of `--wait`.
+    wait: Duration,
 }
 
 impl Bootstrap {
-    fn new(config: &ProxyConfig) -> Result<Self, proxy::StartError> {
+    fn new(config: &ProxyConfig, wait: Duration) -> Result<Self, proxy::StartError> {
         let mut unstarted = BTreeMap::<usize, Vec<GroupTask>>::new();
         let mut keep = |group, task| unstarted.entry(group).or_default().push(task);
         let groups = proxy::build_on(&[Handle::current()], config, &Registry::new()?, &mut keep)?;
@@ -98,6 +102,8 @@ impl Bootstrap {
             background,
             printed_notes: HashSet::new(),
             unreachable: Vec::new(),
+            used_counters: Vec::new(),
+            wait,
         })
     }
 
@@ -111,7 +117,16 @@ impl Bootstrap {
 
         let has_complete_group = report.groups.iter().any(|group| group.unreachable.is_empty());
         self.unreachable.clear();
+        self.used_counters.clear();
         for (index, group) in report.groups.into_iter().enumerate() {
+            if let Some(counter) = group.used_counter
+                && counter.quarantine > self.wait
+                && self.unstarted.contains_key(&index)
+            {
+                self.used_counters.push(counter);
+                continue;
+            }
+
             // A new group gets its routing table from those in use, even if they lack a server.
             if group.unreachable.is_empty() || (group.has_voter && has_complete_group) {
                 for task in self.unstarted.remove(&index).unwrap_or_default() {
@@ -125,7 +140,7 @@ impl Bootstrap {
 
     /// Waits until every node votes, and returns their number.
     async fn complete(&mut self, config: &ProxyConfig) -> Result<usize, proxy::StartError> {
-        while !self.unstarted.is_empty() {
+        while self.awaits_servers() {
             sleep(RETRY_INTERVAL).await;
             self.on_report(preflight::must_be_safe_to_bootstrap(config).await?);
         }
@@ -133,7 +148,15 @@ impl Bootstrap {
         while !self.problems().is_empty() {
             sleep(POLL_INTERVAL).await;
         }
+        if !self.used_counters.is_empty() {
+            return Err(self.describe_failure().into());
+        }
         Ok(self.groups.iter().map(NodeGroup::voting).sum())
+    }
+
+    /// Returns whether a group will start once its servers respond.
+    fn awaits_servers(&self) -> bool {
+        self.unstarted.len() > self.used_counters.len()
     }
 
     /// Prints what the command is waiting for.
@@ -167,7 +190,8 @@ impl Bootstrap {
             ));
         }
 
-        if !self.unstarted.is_empty() {
+        lines.extend(self.used_counters.iter().map(describe_used_counter));
+        if self.awaits_servers() {
             lines.push(format!(
                 "cannot use {}, and an incomplete group of servers is left unchanged; fix the \
                  errors above, and repeat this command",
@@ -194,6 +218,16 @@ impl Bootstrap {
         }));
         if lines.len() > 1 { lines } else { Vec::new() }
     }
+}
+
+fn describe_used_counter(UsedCounter { address, quarantine }: &UsedCounter) -> String {
+    format!(
+        "the nodes are empty, but the counter server {address} has been used, so they were left \
+         unchanged. If another cluster uses that server, leave its keys alone, and choose another \
+         --fencing-url. If these nodes have lost their data, start a proxy: they vote again after \
+         {}. {STARTING_OVER}",
+        format_duration(*quarantine)
+    )
 }
 
 /// Returns one line for each reason why nodes of `group` cannot vote.

@@ -18,7 +18,7 @@ use super::correction::Correction;
 use super::inspection::{INSPECT_TIMEOUT, ObservedServerState, inspect_server};
 use super::membership::StoredMembership;
 use super::topology::{self, InspectedNode};
-use super::{STARTING_OVER, foreign_keys, maintenance, services, verdict};
+use super::{STARTING_OVER, UsedCounter, foreign_keys, maintenance, services, verdict};
 use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::{Config, ProxyConfig};
 
@@ -79,6 +79,8 @@ pub(super) struct GroupReport {
     pub bootstraps_used_group: bool,
     /// Whether the group has been used and has no voting node.
     pub is_stopped: bool,
+    /// The counter server, if it alone shows that the group is not new.
+    pub used_counter: Option<UsedCounter>,
 }
 
 impl GroupReport {
@@ -125,7 +127,7 @@ impl GroupReport {
             report.notes.push(note);
         }
 
-        report.check_bootstrap(config, &stored);
+        report.check_bootstrap(config, &stored, &inspected);
         report.verdict = verdict::describe(&report.servers, &report.findings, members);
         Ok(report)
     }
@@ -320,13 +322,28 @@ impl GroupReport {
         self.notes.push(line.trim_start().to_owned());
     }
 
-    fn check_bootstrap(&mut self, config: &ProxyConfig, stored: &StoredMembership) {
+    fn check_bootstrap(
+        &mut self,
+        config: &ProxyConfig,
+        stored: &StoredMembership,
+        inspected: &[InspectedServer],
+    ) {
         if stored.view.shows_earlier_use() {
             self.bootstraps_used_group = config.nodes.bootstrap;
             self.is_stopped = !stored.markers.contains(&MembershipStatus::Member);
         } else {
             self.needs_bootstrap = config.get(ON_DATA_LOSS) == DataLossPolicy::Wait
                 && stored.view.anonymous_server_conflict(0).is_none();
+        }
+
+        if self.needs_bootstrap
+            && let Some(counter) = inspected.last()
+            && counter.observed.as_ref().is_some_and(|server| server.is_used_counter)
+            && let Some(quarantine) =
+                stored.initial_quarantine(config.limits.ttl.longest.as_duration())
+        {
+            self.used_counter =
+                Some(UsedCounter { address: counter.probe.address.clone(), quarantine });
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::FutureExt;
 use redlock_types::text::format_duration;
+use redlockd_cluster::coordinator::token::designated_counter::{COUNTER_KEY, counter_is_unused};
 use redlockd_cluster::node::connect::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::wire::identity::ConnectedServer;
@@ -55,6 +56,8 @@ pub(super) struct ObservedServerState {
     pub overwrites_shared_locks: bool,
     /// The number of other programs' keys that a sample found under the key prefix.
     pub foreign_keys: usize,
+    /// Whether this is a counter server on which a cluster has reserved tokens.
+    pub is_used_counter: bool,
 }
 
 /// Runs all checks on one server. `Err` is the reason why the server could not be queried.
@@ -169,6 +172,7 @@ async fn inspect_connection(
                 && refused.is_empty()
                 && overwrites_shared_locks(connection, config).await,
             foreign_keys: 0,
+            is_used_counter: !votes && has_used_counter(connection).await,
             has_memory_limit: connection.info_field("maxmemory") != Some("0"),
             reports_evictions: connection.info_field("evicted_keys").is_some(),
             requires_replicas: connection.info_field("min_slaves_good_slaves").is_some(),
@@ -191,6 +195,11 @@ async fn inspect_connection(
         marker: MembershipStatus::None,
     };
     (server, observed)
+}
+
+async fn has_used_counter(connection: &dyn Connection) -> bool {
+    let replies = call(connection, &[Operation::Inspect { key: COUNTER_KEY.into() }]).await;
+    replies.is_ok_and(|batch| batch.replies.first().and_then(counter_is_unused) == Some(false))
 }
 
 /// Returns how far the server's clock is ahead of this host's, from replies that have just arrived.

@@ -84,6 +84,16 @@ impl StoredMembership {
         Self { view, markers, refusals, names_advice }
     }
 
+    /// Returns how long all nodes need to vote without a bootstrap, if every one of them is new.
+    pub(super) fn initial_quarantine(&self, max_ttl: Duration) -> Option<Duration> {
+        (0..self.markers.len()).try_fold(Duration::ZERO, |longest, node| {
+            match self.view.vote_status(node, NOW) {
+                VoteStatus::New { left } => Some(longest.max(left.unwrap_or(max_ttl))),
+                _ => None,
+            }
+        })
+    }
+
     /// Corrects the advice for wrong servers, and adds a finding for each blocked server.
     pub(super) fn adapt_findings(
         &self,

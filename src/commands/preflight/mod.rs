@@ -6,6 +6,7 @@
 //! A *finding* is one problem that the checks report.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use redlock_types::shared_reasons;
 use redlockd_cli::output;
@@ -191,6 +192,7 @@ impl Report {
         self.groups.push(GroupAvailability {
             unreachable: unreachable.map(|probe| probe.address.clone()).collect(),
             has_voter: reachable.any(|server| server.marker == MembershipStatus::Member),
+            used_counter: group.used_counter,
         });
 
         self.verdicts.push(group.verdict);
@@ -283,14 +285,29 @@ pub(super) struct GroupAvailability {
     pub unreachable: Vec<Arc<str>>,
     /// Whether a node votes, so that the node list is already stored.
     pub has_voter: bool,
+    /// The counter server, if it alone shows that the group is not new.
+    pub used_counter: Option<UsedCounter>,
+}
+
+/// A counter server that has been used, although all nodes of its group are new.
+#[derive(Debug)]
+pub(super) struct UsedCounter {
+    pub address: Arc<str>,
+    /// The time that the nodes must wait, because they might have lost their locks.
+    pub quarantine: Duration,
 }
 
 /// Runs the checks of [`must_be_safe`] before bootstrapping a cluster.
 pub(super) async fn must_be_safe_to_bootstrap(
     config: &ProxyConfig,
 ) -> Result<BootstrapReport, Box<dyn std::error::Error + Send + Sync>> {
-    let Report { findings, single_node_notes: mut notes, has_stopped_group, groups, .. } =
-        Report::inspect(config).await?;
+    let mut report = Report::inspect(config).await?;
+    // A concurrent bootstrap may have used the counter after the nodes were read.
+    if report.groups.iter().any(|group| group.used_counter.is_some()) {
+        report = Report::inspect(config).await?;
+    }
+
+    let Report { findings, single_node_notes: mut notes, has_stopped_group, groups, .. } = report;
     refuse_unsafe(config, &findings, false)?;
     if let Some(finding) = findings.iter().find(|finding| finding.name == "anonymous") {
         return Err(finding.to_string().into());

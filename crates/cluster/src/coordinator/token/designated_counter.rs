@@ -33,7 +33,8 @@ use crate::node::{Key, Operation, ReplyMetadata};
 use crate::task::spawn_boxed;
 
 /// The Redis key that stores the fencing token counter.
-const COUNTER_KEY: &str = "redlockd:fence:counter";
+#[doc(hidden)]
+pub const COUNTER_KEY: &str = "redlockd:fence:counter";
 
 /// The maximum number of tokens fetched in one request.
 const MAX_TOKENS_PER_REQUEST: usize = 4_096;
@@ -123,6 +124,20 @@ struct TokenBatch {
     last: u64,
     block_end: u64,
     owner: Arc<str>,
+}
+
+/// Returns whether the counter has never been used, given the reply to an inspection of
+/// [`COUNTER_KEY`]. Returns `None` for a failure.
+#[doc(hidden)]
+pub fn counter_is_unused(reply: &Reply) -> Option<bool> {
+    match reply {
+        Reply::Absent => Some(true),
+        // A proxy that uses storage format 1 may have left a `new` marker in the key.
+        Reply::Other(stored) => {
+            Some(stored.value.as_ref().is_some_and(|value| value.starts_with(b"new ")))
+        }
+        _ => None,
+    }
 }
 
 impl CounterServerClient {
@@ -241,14 +256,11 @@ impl CounterServerClient {
     /// Returns whether the counter has never been used. Retries until the server replies.
     async fn is_untouched(&self) -> bool {
         loop {
-            match self.ask_counter(Operation::Inspect { key: self.key.clone() }).await.0 {
-                Reply::Absent => return true,
-                // A proxy that uses storage format 1 may have left a `new` marker in the key.
-                Reply::Other(stored) => {
-                    return stored.value.is_some_and(|value| value.starts_with(b"new "));
-                }
-                _ => self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await,
+            let (reply, _) = self.ask_counter(Operation::Inspect { key: self.key.clone() }).await;
+            if let Some(is_unused) = counter_is_unused(&reply) {
+                return is_unused;
             }
+            self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await;
         }
     }
 
