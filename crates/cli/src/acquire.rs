@@ -11,6 +11,8 @@ use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{self as proto, proto_duration};
 use redlock_types::{clock, text};
 use tokio::time::Instant;
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
 
 use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{OutputFormat, REQUEST_TIMEOUT, Retry};
@@ -32,6 +34,13 @@ const WAIT_SLICE: Duration = Duration::from_secs(10);
 /// A proxy reports that it has no quorum only when the wait ends. A short first wait therefore lets
 /// the command move on to the next proxy sooner.
 const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
+
+/// The time for which a failed acquire is abandoned again while no proxy can serve that request. It
+/// is also the timeout of each call.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of rounds in which an acquire is abandoned, if each times out or meets its copy.
+const MAX_ABANDON_ROUNDS: usize = 2;
 
 /// Arguments of `redlockd acquire`.
 #[derive(Args, Debug)]
@@ -131,7 +140,8 @@ async fn print_or_release(
 /// Sends an acquire request, and waits up to `wait` for the lock.
 ///
 /// A long wait is split into several requests. This avoids the idle timeouts of load balancers, and
-/// lets the command switch away from a proxy that has no quorum.
+/// lets the command switch away from a proxy that has no quorum. An acquire that fails leaves no
+/// lock behind, even if the response to a grant was lost.
 pub(crate) async fn send_acquire(
     client: &ClientArgs,
     request: proto::AcquireRequest,
@@ -145,31 +155,23 @@ pub(crate) async fn send_acquire(
         slice: if client.proxies()?.len() > 1 { FIRST_WAIT_SLICE } else { WAIT_SLICE },
         attempts: 0,
         continues_at: None,
+        proxy: 0,
+        is_in_doubt: false,
     };
-    let mut proxy = 0;
-    let mut has_retried_copy = false;
 
-    loop {
-        let retry = Retry { wait: acquire.time_left(), is_quiet };
-        let (index, response) = client
-            .call_from(proxy, retry, WAIT_SLICE + REQUEST_TIMEOUT, async |calls| {
-                LockServiceClient::new(calls).acquire(acquire.next_attempt()).await
-            })
-            .await?;
-
-        match response.outcome {
-            // A higher attempt takes over the lease of a copy of this request.
-            Some(Outcome::Contended(by)) if by.held_by_same_request && !has_retried_copy => {
-                proxy = index;
-                has_retried_copy = true;
-            }
-            Some(Outcome::Contended(_)) if acquire.should_continue() => {
-                proxy = index;
-                acquire.slice = WAIT_SLICE;
-            }
-            outcome => return outcome.ok_or_else(unexpected_response),
-        }
+    let outcome = acquire.run(client, is_quiet).await;
+    if acquire.is_in_doubt && !matches!(outcome, Ok(Outcome::Granted(_))) {
+        acquire.abandon(client).await;
     }
+    outcome
+}
+
+/// Returns whether a call may have been executed although it failed. A proxy's own outage errors
+/// have a reason, unlike those of a load balancer or a broken connection.
+fn may_have_run(status: &Status) -> bool {
+    use Code::{Cancelled, DeadlineExceeded, Internal, Unavailable, Unknown};
+    matches!(status.code(), Unavailable | DeadlineExceeded | Cancelled | Unknown | Internal)
+        && status.get_details_error_info().is_none()
 }
 
 /// An acquire whose wait is split into several attempts with one request ID.
@@ -184,9 +186,83 @@ struct SlicedAcquire {
     /// The time from which a refusal of the latest attempt leads to another one. `None` if that
     /// attempt covers the rest of the wait.
     continues_at: Option<Instant>,
+    /// The index of the proxy at which the next attempt starts.
+    proxy: usize,
+    /// Whether an attempt may hold the lock, because its response was lost.
+    is_in_doubt: bool,
 }
 
 impl SlicedAcquire {
+    async fn run(&mut self, client: &ClientArgs, is_quiet: bool) -> Result<Outcome, CliError> {
+        let mut has_retried_copy = false;
+
+        loop {
+            let retry = Retry { wait: self.time_left(), is_quiet };
+            let (proxy, response) = client
+                .call_from(self.proxy, retry, WAIT_SLICE + REQUEST_TIMEOUT, async |calls| {
+                    let response = LockServiceClient::new(calls).acquire(self.next_attempt()).await;
+                    self.is_in_doubt |= response.as_ref().is_err_and(may_have_run);
+                    response
+                })
+                .await?;
+            self.proxy = proxy;
+
+            let outcome = response.outcome.ok_or_else(unexpected_response)?;
+            let Outcome::Contended(refusal) = &outcome else { return Ok(outcome) };
+            self.is_in_doubt |= refusal.held_by_same_request;
+
+            // A higher attempt takes over the lease of a copy of this request.
+            if refusal.held_by_same_request && !has_retried_copy {
+                has_retried_copy = true;
+            } else if self.should_continue() {
+                self.slice = WAIT_SLICE;
+            } else {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    /// Releases the lock if an earlier attempt holds it. If that fails too, the lock expires.
+    async fn abandon(&mut self, client: &ClientArgs) {
+        let retry = Retry { wait: ABANDON_TIMEOUT, is_quiet: true };
+
+        for _ in 0..MAX_ABANDON_ROUNDS {
+            let result = client
+                .call_from(self.proxy, retry, ABANDON_TIMEOUT, async |calls| {
+                    LockServiceClient::new(calls).acquire(self.next_abandon()).await
+                })
+                .await;
+
+            match result.map(|(proxy, response)| (proxy, response.outcome)) {
+                Ok((proxy, Some(Outcome::Granted(granted)))) => {
+                    let release =
+                        proto::ReleaseRequest { lock_id: granted.lock_id, keep_for: None };
+                    let _ = client
+                        .call_from(proxy, retry, ABANDON_TIMEOUT, async |calls| {
+                            LockServiceClient::new(calls).release(release.clone()).await
+                        })
+                        .await;
+                    return;
+                }
+                Ok((_, Some(Outcome::Contended(refusal)))) if refusal.held_by_same_request => {}
+                Err(error) if error.code == ExitCode::TEMPORARY => self.proxy += 1,
+                _ => return,
+            }
+        }
+    }
+
+    fn next_abandon(&mut self) -> proto::AcquireRequest {
+        self.attempts += 1;
+        proto::AcquireRequest {
+            attempt: self.attempts,
+            abandon: true,
+            take_over: false,
+            // The lease is only released, which must also work without the counter server.
+            token: proto::TokenRequirement::BestEffort.into(),
+            ..self.request.clone()
+        }
+    }
+
     fn time_left(&self) -> Duration {
         self.wait.saturating_sub(clock::now() - self.started)
     }
@@ -338,6 +414,8 @@ mod tests {
             slice: WAIT_SLICE,
             attempts: 1,
             continues_at: None,
+            proxy: 0,
+            is_in_doubt: false,
         };
 
         let request = acquire.next_attempt();
