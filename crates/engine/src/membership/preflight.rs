@@ -601,7 +601,7 @@ fn check_cluster(servers: &[ServerProbe]) -> Vec<PreflightFinding> {
             "even",
             format!("{count} nodes are configured"),
             format!(
-                "An even number of nodes tolerates no more failures than {fewer} nodes do: add or remove one node"
+                "An even number of nodes tolerates no more failures than {fewer} would: add or remove one node"
             ),
         );
     }
