@@ -376,6 +376,7 @@ async fn slow_down_repair(stage: &ScenarioDriver) {
 }
 
 /// The pause after a slow repair ends early after 1,000 new holds, and after 1,000 removed ones.
+/// Beside more held ones, it takes as many changes as the index has members.
 async fn many_holds(stage: ScenarioDriver) {
     stage.long_hold(0, &[], HOLD).await;
     stage.start_repairs(0);
@@ -396,4 +397,21 @@ async fn many_holds(stage: ScenarioDriver) {
     end_another_hold(&stage).await;
     stage.wait(5_000).await;
     stage.require("a short pause after 1,000 removed holds", has_members(&stage, 1));
+
+    let kept = 1_100;
+    for number in 1..kept {
+        let request = stage.request("bob", &format!("daily/{number}"), TTL_MS);
+        stage.hold(0, &LockRequest { hold_for: Some(HOLD), ..request }).await;
+    }
+    stage.wait(60_000).await;
+    end_another_hold(&stage).await;
+    slow_down_repair(&stage).await;
+
+    for (ended, is_repaired) in [(1_000, false), (100, true)] {
+        for _ in 0..ended {
+            end_another_hold(&stage).await;
+        }
+        stage.wait(5_000).await;
+        stage.require("a repair only after 1,100 holds", has_members(&stage, kept) == is_repaired);
+    }
 }
