@@ -25,9 +25,10 @@ impl RepairThresholds {
     pub fn changes(self) -> usize {
         // A repair reads every member, so this keeps its cost per change constant.
         let kept = self.kept.unwrap_or_default();
-        // An ended hold has two members, and more holds arrive until the repair has removed them.
+        // All proxies share the room, but each counts only its own holds. An ended hold also has
+        // two members.
         let room = self.index_limit.saturating_sub(kept);
-        kept.min(room / 4).max(MIN_CHANGES)
+        kept.min(room / 16).max(MIN_CHANGES)
     }
 
     /// Returns whether a repair prunes `index`. `voters` are the nodes that voted on every page.
@@ -46,13 +47,13 @@ mod tests {
     use crate::operations::long_hold::index::entry_text;
 
     #[test]
-    fn a_repair_waits_for_as_many_changes_as_it_kept_members_within_a_quarter_of_the_room() {
+    fn a_repair_waits_for_as_many_changes_as_it_kept_members_within_its_share_of_the_room() {
         for (kept, changes) in [
             (None, 1_000),
             (Some(200), 1_000),
-            (Some(15_000), 15_000),
-            (Some(40_000), 15_000),
-            (Some(92_000), 2_000),
+            (Some(5_000), 5_000),
+            (Some(40_000), 3_750),
+            (Some(68_000), 2_000),
             (Some(99_000), 1_000),
             (Some(150_000), 1_000),
         ] {
