@@ -48,6 +48,62 @@ async fn bootstrap_enables_new_nodes_but_not_nodes_that_lost_data() {
     assert_contains(&output.stderr, &[&cluster.nodes[0].address(), "none holds redlockd data"]);
 }
 
+fn is_untouched(cluster: &Cluster) -> bool {
+    let stored = |node: &Redis| node.cli(&["EXISTS", "redlockd:member", "redlockd:identity"]);
+    cluster.nodes.iter().all(|node| stored(node) == "0")
+}
+
+#[tokio::test]
+async fn a_used_counter_server_is_refused_only_if_the_bootstrap_cannot_succeed() {
+    let other = Deployment::nodes(1).patient().counter_server().start().await;
+    granted(&mut other.proxy.client().await, request_for("a")).await;
+    let counter = other.cluster.counter();
+    let bootstrap = |cluster: &Cluster, flags: &[&str]| {
+        let mut command = redlockd();
+        command.args(["bootstrap", "--nodes-urls", &cluster.urls().join(",")]).args(PATIENT);
+        command.args(["--fencing-url", &counter.url(), "--wait", "2m"]).args(flags);
+        CommandOutput::from(command.output().unwrap())
+    };
+
+    let cluster = Deployment::nodes(3).without_bootstrap();
+    let refused = bootstrap(&cluster, &[]);
+    assert_eq!(refused.code, 69);
+    assert_contains(&refused.stderr, &[&counter.address(), "another --fencing-url"]);
+    assert!(!refused.stderr.contains("retrying"), "{}", refused.stderr);
+    assert!(is_untouched(&cluster));
+
+    // The same servers are those of a cluster whose nodes have all lost their data.
+    drop(other.proxy);
+    let short_quarantine = ["--limits-max-ttl", "1s", "--limits-default-ttl", "1s"];
+    for flags in [&short_quarantine[..], &["--nodes-on-data-loss", "resume"]] {
+        let output = bootstrap(&Deployment::nodes(3).without_bootstrap(), flags);
+        assert_eq!(output.code, 0, "{flags:?}: {}", output.stderr);
+    }
+}
+
+#[tokio::test]
+async fn a_used_counter_server_does_not_stop_the_bootstrap_of_another_group() {
+    let other = Deployment::nodes(1).patient().counter_server().start().await;
+    granted(&mut other.proxy.client().await, request_for("a")).await;
+    let [home, eu] = [(); 2].map(|()| Deployment::nodes(3).without_bootstrap());
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let config = format!(
+        "nodes.urls = {:?}\n[groups.eu]\nprefixes = ['eu/']\nnodes.urls = {:?}\nfencing.url = {:?}",
+        home.urls(),
+        eu.urls(),
+        other.cluster.counter().url()
+    );
+    std::fs::write(&file, config).unwrap();
+
+    let mut command = redlockd();
+    command.args(["bootstrap", "--wait", "2m", "--config"]).arg(file.path()).args(PATIENT);
+    let output = CommandOutput::from(command.output().unwrap());
+    assert_eq!(output.code, 69);
+    assert_contains(&output.stderr, &["group default grants locks", "another --fencing-url"]);
+    assert!(is_untouched(&eu));
+}
+
 #[test]
 fn a_failed_bootstrap_reports_the_groups_that_it_has_enabled() {
     let home = Redis::start(&[]);

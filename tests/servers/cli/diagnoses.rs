@@ -87,6 +87,8 @@ fn assert_one_remedy(urls: &[String], counter: Option<&Redis>, remedy: &str) {
 
         let (before, _) = text.split_once(remedy).unwrap();
         assert!(!before.contains("reassign") && !text.contains("delete"), "{text}");
+        assert!(!before.contains("unfit:") && !text.contains("Correct the"), "{text}");
+        assert_eq!(before.contains("unsafe foreign"), command == "check", "{text}");
     }
 }
 

@@ -14,6 +14,7 @@ mod failures;
 mod freezes;
 mod hold;
 mod list;
+mod lost_grants;
 // These tests need `LD_PRELOAD`.
 #[cfg(target_os = "linux")]
 mod once_per;

@@ -7,6 +7,7 @@ use std::process::Command;
 mod command_lines;
 mod docs;
 mod lua;
+mod messages;
 mod modules;
 mod tooling;
 
