@@ -136,7 +136,7 @@ impl fmt::Display for VoteStatus {
                 f.write_str(
                     ": the node had no membership record, and the on_data_loss in effect is \
                      `wait`. If the cluster is new, run `redlockd bootstrap`, which needs all nodes \
-                     and the fencing counter to respond and be empty",
+                     and any counter server to respond and be empty",
                 )
             }
             Self::Quarantined { because, left: None } => {
