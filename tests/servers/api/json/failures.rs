@@ -15,7 +15,7 @@ async fn invalid_requests_are_explained_without_echoing_secrets() {
         (r#"{"nam": "a"}"#, "nam", &["unknown", "AcquireRequest", "minValidity"]),
         (r#"{"name": "a", "ttl": 10}"#, "ttl", &["seconds", "\"1.5s\""]),
         (r#"{"name": "a", "ttl": "1000h"}"#, "ttl", &["seconds"]),
-        (r#"{"name": "a", "ttl": "3600s"}"#, "ttl", &["3600s", "limits.max_ttl"]),
+        (r#"{"name": "a", "ttl": "3600s"}"#, "ttl", &["TTL is 1h;", "limits.max_ttl"]),
         (r#"{"name": ["secret"]}"#, "name", &["a string"]),
         (r#"{"name": "a", "requestId": "secret!"}"#, "request_id", &["base64"]),
         (r#"{"name": "a", "request_id": "c2VjcmV0"}"#, "request_id", &["6 bytes"]),
