@@ -292,17 +292,16 @@ using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl
 atMostFor,shared,and,subtree,reason});var REFUSAL_TIMEOUT=6e4;var DEFAULT_MAX_TTL=3e5;var RefusedTtl=class{#clock;#ttl=Infinity;#until=0;constructor(clock2){this.#clock=clock2}record(ttl){this.#ttl=
 ttl;this.#until=this.#clock.now()+REFUSAL_TIMEOUT}forget(){this.#until=0}covers(ttl){const margin=ttl>DEFAULT_MAX_TTL?REFUSAL_TIMEOUT:0;return ttl+margin>=this.#ttl&&
 this.#clock.now()<this.#until}};var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
-this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
-index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
-const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
-2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
-child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
-()=>clearTimeout(timer))})}var MAX_EARLY_FRACTION=1/12;function splitIntoBatches(leases){const batches=[];for(const lease of leases){if(!batches.at(-1)?.tryAdd(lease,lease.renewalBytes))batches.
-push(new Batch(lease,lease.renewalBytes))}return batches.map(({items})=>items)}var RenewalScheduler=class{#context;#scheduled=new Heap;#rejections;constructor(context2){
-this.#context=context2;this.#rejections=new BatchRejections(context2.clock)}schedule(lease,due){const cancelTimer=this.#context.timers.at(due,()=>this.#tick());
-const entry=this.#scheduled.add(due-lease.ttl*MAX_EARLY_FRACTION,{lease,cancelTimer});return()=>{cancelTimer();this.#scheduled.remove(entry)}}scheduleRetry(lease,instant){
-return this.#context.timers.at(instant,()=>this.#renew([lease]))}#tick(){const now=this.#context.clock.now();const leases=[];while(this.#scheduled.minKey<=now){
-const{lease,cancelTimer}=this.#scheduled.pop();cancelTimer();leases.push(lease)}for(const batch of splitIntoBatches(leases))this.#renew(batch)}#renew(candidates,isRepeated=false){
+this.#entries.push(entry);this.#restoreOrder(entry);return entry}peek(){return this.#entries[0].value}pop(){const entry=this.#entries[0];this.remove(entry);return entry.
+value}remove(entry){if(entry.index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}
+entry.index=-1}#restoreOrder(entry){const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-
+1>>1]);for(let left;(left=entry.index*2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.
+key>=entry.key)return;this.#swap(entry,child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
+()=>clearTimeout(timer))})}var MAX_EARLY_FRACTION=1/12;var RenewalScheduler=class{#context;#scheduled=new Heap;#rejections;constructor(context2){this.#context=context2;this.#rejections=new BatchRejections(
+context2.clock)}schedule(lease,due){const cancel2=()=>{cancelTimer();this.#scheduled.remove(entry)};const entry=this.#scheduled.add(due-lease.ttl*MAX_EARLY_FRACTION,
+{lease,cancel:cancel2});const cancelTimer=this.#context.timers.at(due,()=>{cancel2();this.#tick(lease)});return cancel2}scheduleRetry(lease,instant){return this.#context.
+timers.at(instant,()=>this.#renew([lease]))}#tick(due){const now=this.#context.clock.now();const batch=new Batch(due,due.renewalBytes);while(this.#scheduled.minKey<=
+now){const{lease,cancel:cancel2}=this.#scheduled.peek();if(!batch.tryAdd(lease,lease.renewalBytes))break;cancel2()}this.#renew(batch.items)}#renew(candidates,isRepeated=false){
 const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;semaphores2.renewals.run(async()=>{const leases=candidates.filter(lease=>lease.isActive);
 if(leases.length===0)return;const[proxy,now]=[proxies2.current,clock2.now()];const isBatch=leases.length>1;if(isBatch&&this.#rejections.has(proxy))return this.#renewSingly(
 leases);const timeout=Math.min(...leases.map(lease=>lease.startAttempt(now)));let reportTimeout=()=>{};const options={onStart:report=>{reportTimeout=report}};const result=await waitAtMost(
@@ -312,31 +311,32 @@ for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(
 try{const{sent,response}=await proxy.call("Renew",lease.renewal,options);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases,options){
 let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal),options)}catch(error){if(this.#rejections.record(proxy,error))return"rejected";for(const lease of leases)
 lease.reportFailure(proxy,error);return}for(const[index,lease]of leases.entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;
-lease.applyResult(proxy,reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
+lease.applyResult(proxy,reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#dueAt;#renewalBytes;#isStopped=false;#expiryReason="\\
 no proxy renewed it in time";#cancelTimer={renewal:NO_TIMER,end:NO_TIMER,maxHold:NO_TIMER};constructor(context2,spec,grant,cell,observer){this.#context=context2;
 this.#spec=spec;this.#grant=grant;this.#observer=observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;const now=context2.clock.now();this.#maxHoldEnd=now+
 spec.atMostFor;this.#minHoldEnd=now+spec.atMostEvery;this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.
-min(this.#expiry,this.#maxHoldEnd),cell);this.#cancelTimer.renewal=context2.scheduler.schedule(this,grant.sent+spec.ttl/3);this.#watchExpiry();if(spec.atMostFor===
-Infinity)return;this.#cancelTimer.maxHold=context2.timers.at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.ttl}get isActive(){
-return!this.#isStopped&&!this.deadline.isLost}get wasRenewed(){return this.#renewedAt>this.#renewedAtBefore}get renewal(){return{lockId:this.#grant.lockId,ttl:formatDuration(
-this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed,previous){const minHoldUntil=failed?
-0:this.#minHoldEnd;const times={expiry:this.#expiry,periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{name:this.#grant.name,lockId:this.detach(),
-first:this.#proxy,...times},previous)}detach(){this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,
-semaphores:semaphores2}=this.#context;const until=Math.min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){
-const{sent,response}=await proxy.call("Renew",{...this.renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.
-name,"it ended before the downgrade",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.
-min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;
-const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(
-this,this.#renewedAt+delay)}else{proxies2.markFailed(proxy);this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{
-renewed,lost}){const{clock:clock2}=this.#context;if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,
-expiry);this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){
-throw new import_error_classes.Unavailable("the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=
-Math.min(this.#expiry,leaseExpiry(clock2,sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer stor\\
-e it")}}reportFailure(proxy,error){const failure=describeFailure(proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.
-onError(error instanceof import_error_classes.NotAllowed?new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=
-true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,
-()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximu\\
-m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};var RELEASED_BY_VALUE="released with the lock's value";async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix,retryFor=RETRY_TIMEOUT}){
+min(this.#expiry,this.#maxHoldEnd),cell);this.#dueAt=grant.sent+spec.ttl/3;this.#cancelTimer.renewal=context2.scheduler.schedule(this,this.#dueAt);this.#watchExpiry();
+if(spec.atMostFor===Infinity)return;this.#cancelTimer.maxHold=context2.timers.at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.
+ttl}get isActive(){return!this.#isStopped&&!this.deadline.isLost}get wasRenewed(){return this.#renewedAt>this.#renewedAtBefore}get renewal(){return{lockId:this.#grant.
+lockId,ttl:formatDuration(this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed,previous){
+const minHoldUntil=failed?0:this.#minHoldEnd;const times={expiry:this.#expiry,periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{name:this.#grant.
+name,lockId:this.detach(),first:this.#proxy,...times},previous)}detach(){this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{
+clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{
+if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(
+this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;
+return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;
+const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);const lateness=Math.max(this.#renewedAt-this.#dueAt,
+0)%(ttl/3);this.#dueAt=this.#renewedAt+Math.min(delay,ttl/3-lateness);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#dueAt)}else{proxies2.markFailed(proxy);
+this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;
+if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,
+this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable(
+"the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,
+sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(
+proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?
+new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=true;this.#cancelTimer.renewal();this.#cancelTimer.
+end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){
+this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)
+return;this.#stop();this.#observer.onLost(reason)}};var RELEASED_BY_VALUE="released with the lock's value";async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix,retryFor=RETRY_TIMEOUT}){
 const options={semaphore:semaphores2.calls,until:clock2.now()+retryFor};let ifLease;if(ownerSuffix){const{held:held2}=(await proxies2.retry(proxy=>proxy.call("G\\
 et",{name}),options)).response;if(!held2?.lease||!held2.owner?.endsWith(ownerSuffix))return false;ifLease=held2.lease}const outcome=await proxies2.retry(async proxy=>{
 let isUnanswered=false;const onUnanswered=late=>{isUnanswered=true;late.catch(()=>{})};try{const{deleted,free}=(await proxy.call("Revoke",{name,reason,ifLease,now:true},

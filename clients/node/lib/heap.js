@@ -22,6 +22,9 @@ export class Heap {
     return entry;
   }
 
+  /** Returns the value with the smallest key. The heap must not be empty. */
+  peek() { return this.#entries[0].value; }
+
   /** Removes and returns the value with the smallest key. The heap must not be empty. */
   pop() {
     const entry = this.#entries[0];

@@ -12,24 +12,11 @@ import { waitAtMost } from "./wait-at-most.js";
 /** The fraction of its TTL by which a lease may be renewed early, to join another lease's tick. */
 const MAX_EARLY_FRACTION = 1 / 12;
 
-/**
- * Splits leases into batches within the size limits. An oversized lease gets its own batch.
- * @param {LeaseRenewer[]} leases
- */
-function splitIntoBatches(leases) {
-  /** @type {Batch<LeaseRenewer>[]} */
-  const batches = [];
-  for (const lease of leases) {
-    if (!batches.at(-1)?.tryAdd(lease, lease.renewalBytes)) batches.push(new Batch(lease, lease.renewalBytes));
-  }
-  return batches.map(({ items }) => items);
-}
-
 export class RenewalScheduler {
   #context;
   /**
    * The scheduled regular renewals, by the earliest time at which they may join a tick.
-   * @type {Heap<{ lease: LeaseRenewer, cancelTimer: () => void }>}
+   * @type {Heap<{ lease: LeaseRenewer, cancel: () => void }>}
    */
   #scheduled = new Heap();
   #rejections;
@@ -45,12 +32,16 @@ export class RenewalScheduler {
    * @type {(lease: LeaseRenewer, due: number) => () => void}
    */
   schedule(lease, due) {
-    const cancelTimer = this.#context.timers.at(due, () => this.#tick());
-    const entry = this.#scheduled.add(due - lease.ttl * MAX_EARLY_FRACTION, { lease, cancelTimer });
-    return () => {
+    const cancel = () => {
       cancelTimer();
       this.#scheduled.remove(entry);
     };
+    const entry = this.#scheduled.add(due - lease.ttl * MAX_EARLY_FRACTION, { lease, cancel });
+    const cancelTimer = this.#context.timers.at(due, () => {
+      cancel();
+      this.#tick(lease);
+    });
+    return cancel;
   }
 
   /**
@@ -61,15 +52,20 @@ export class RenewalScheduler {
     return this.#context.timers.at(instant, () => this.#renew([lease]));
   }
 
-  #tick() {
+  /**
+   * Renews a lease that is due, and fills its batch with those that are due soon. Further ones wait
+   * for their own time, because all other calls would queue behind a burst of batches.
+   * @param {LeaseRenewer} due
+   */
+  #tick(due) {
     const now = this.#context.clock.now();
-    const leases = [];
+    const batch = new Batch(due, due.renewalBytes);
     while (this.#scheduled.minKey <= now) {
-      const { lease, cancelTimer } = this.#scheduled.pop();
-      cancelTimer();
-      leases.push(lease);
+      const { lease, cancel } = this.#scheduled.peek();
+      if (!batch.tryAdd(lease, lease.renewalBytes)) break;
+      cancel();
     }
-    for (const batch of splitIntoBatches(leases)) this.#renew(batch);
+    this.#renew(batch.items);
   }
 
   /**

@@ -38,6 +38,8 @@ export class LeaseRenewer {
   #renewedAt;
   /** The value of `#renewedAt` when the current attempt started. */
   #renewedAtBefore;
+  /** The time for which the last regular renewal was scheduled. */
+  #dueAt;
   /** @type {number | undefined} */
   #renewalBytes;
   #isStopped = false;
@@ -63,7 +65,8 @@ export class LeaseRenewer {
     this.#minHoldEnd = now + spec.atMostEvery;
     this.#renewedAt = this.#renewedAtBefore = grant.sent;
     this.deadline = Deadline.from(context.clock, spec.notice, Math.min(this.#expiry, this.#maxHoldEnd), cell);
-    this.#cancelTimer.renewal = context.scheduler.schedule(this, grant.sent + spec.ttl / 3);
+    this.#dueAt = grant.sent + spec.ttl / 3;
+    this.#cancelTimer.renewal = context.scheduler.schedule(this, this.#dueAt);
     this.#watchExpiry();
     if (spec.atMostFor === Infinity) return;
     this.#cancelTimer.maxHold = context.timers.at(this.#maxHoldEnd, () => {
@@ -137,7 +140,11 @@ export class LeaseRenewer {
     if (this.wasRenewed) {
       // The proxy shortens renewals after an operator has lowered the maximum TTL.
       const delay = Math.min(ttl / 3, (this.#expiry - notice - this.#renewedAt) * 2 / 3);
-      this.#cancelTimer.renewal = scheduler.schedule(this, this.#renewedAt + delay);
+      // An outage ends for all leases at once. They return to their old rhythm, or they would be
+      // renewed in one burst from then on.
+      const lateness = Math.max(this.#renewedAt - this.#dueAt, 0) % (ttl / 3);
+      this.#dueAt = this.#renewedAt + Math.min(delay, ttl / 3 - lateness);
+      this.#cancelTimer.renewal = scheduler.schedule(this, this.#dueAt);
     } else {
       proxies.markFailed(proxy);
       this.#cancelTimer.renewal = scheduler.scheduleRetry(this, clock.now() + Math.min(backoff(), ttl / 20));

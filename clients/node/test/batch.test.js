@@ -65,6 +65,38 @@ test("1,000 evenly spread leases are renewed on time with few calls", async () =
   assert(Math.min(...renewedAt.values()) >= 12_000 && batches().length <= 13 && singles().length === 0);
 });
 
+/** Returns the most renewals that were sent within 250 ms, from the time `from` on. */
+function largestBurst(from) {
+  const times = sim.calls("RenewBatch").flatMap(({ at, message }) => message.renewals.map(() => at));
+  const counts = new Map();
+  for (const at of [...times, ...sim.times("Renew")].filter((time) => time >= from)) {
+    const window = Math.floor(at / 250);
+    counts.set(window, (counts.get(window) ?? 0) + 1);
+  }
+  return Math.max(...counts.values());
+}
+
+test("evenly spread leases are renewed a batch at a time, also after an outage", async () => {
+  const lock = await start({});
+  const leases = [];
+  for (let group = 0; group < 40; group++) {
+    leases.push(...await lock(Array.from({ length: 50 }, (_, number) => `${group}/${number}`)));
+    await sim.advance(100);
+  }
+  await sim.advance(4_000);
+  assert.equal(largestBurst(0), 256);
+
+  const healthy = { ...sim.handlers[0] };
+  const outage = sim.sleep(3_000);
+  const fail = () => outage.then(() => refused(503, "unavailable"));
+  Object.assign(sim.handlers[0], { Renew: fail, RenewBatch: fail });
+  await sim.run(outage);
+  Object.assign(sim.handlers[0], healthy);
+  await sim.advance(10_000);
+  assert.equal(largestBurst(12_000), 256);
+  assert(leases.every((lease) => lease.isValid));
+});
+
 test("each lease gets its own result, and a failed one rejoins the tick after its retry", async () => {
   const results = {
     a: { renewed: { validity: "20s", servedFor: "0.100s" } },
@@ -142,7 +174,7 @@ test("a hung batch fails over after the shortest timeout of its leases", async (
   const leases = await lock("a");
   await sim.advance(3_000);
   leases.push(...await lock("b", 3_000));
-  await sim.advance(2_100);
+  await sim.advance(1_950);
   // Lease b is lost at 5,850 ms, and an attempt may take half of the remaining time.
   assert.deepEqual([batches(), singles()], [[[4_000, 0, "ab"], [4_925, 1, "ab"]], []]);
   await sim.advance(20_000);
