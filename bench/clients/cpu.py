@@ -43,10 +43,15 @@ def with_descendants(roots: Iterable[int], processes: dict[int, Process]) -> lis
     return found
 
 
+def own_cpu_seconds(pid: int) -> float:
+    """Returns the user and system time of one process, without that of its children."""
+    # This is the clock ID that clock_getcpuclockid(3) returns. The clock counts nanoseconds like
+    # /proc/PID/task/*/schedstat, but also includes the threads that have exited.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 def cpu_seconds(roots: Iterable[int], processes: dict[int, Process]) -> float:
     """Returns the user and system time that some processes and their descendants have used."""
     pids = with_descendants(roots, processes)
-    # This is the clock ID that clock_getcpuclockid(3) returns. The clock counts nanoseconds like
-    # /proc/PID/task/*/schedstat, but also includes the threads that have exited.
-    running = sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+    running = sum(map(own_cpu_seconds, pids))
     return running + sum(processes[pid].reaped_ticks for pid in pids) / os.sysconf("SC_CLK_TCK")

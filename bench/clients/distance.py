@@ -22,7 +22,8 @@ WARM_UP, WINDOW, WINDOWS = 6.0, 5.0, 3
 DEFAULT_WORKERS = 800
 # Leases that must stay valid throughout a run, which outlasts their TTL.
 HELD_LEASES = 20
-LATENCY_PAIRS = 25
+# A single burst takes a few milliseconds, which vary widely, so a window has the median of several.
+LATENCY_WINDOWS, BURSTS_PER_WINDOW = 5, 9
 # The calls of one moment. The Go client sends the first ones singly, so two would form no batch.
 LOCAL_BURST, MIXED_BURST = ["bench/"] * 8, ["bench/", "bench/", "global/", "bench/", "bench/"] * 2
 
@@ -123,7 +124,7 @@ async def _count_jobs(command: list[str], proxy: str, workers: int) -> list[floa
 
 
 async def _time_local_locks(command: list[str], proxy: str) -> list[tuple[float, float]]:
-    """Returns pairs of the milliseconds for the slowest local lock: beside distant ones, and alone."""
+    """Returns each window's milliseconds for a burst's slowest local lock: beside distant ones, and alone."""
 
     async def cycle(prefix: str) -> float:
         started = time.monotonic()
@@ -137,8 +138,12 @@ async def _time_local_locks(command: list[str], proxy: str) -> list[tuple[float,
         times = await asyncio.gather(*map(cycle, prefixes))
         return max(elapsed for elapsed, prefix in zip(times, prefixes) if prefix in LOCAL_BURST)
 
+    async def window() -> tuple[float, float]:
+        pairs = [(await burst(MIXED_BURST), await burst(LOCAL_BURST)) for _ in range(BURSTS_PER_WINDOW)]
+        return statistics.median(beside for beside, _ in pairs), statistics.median(alone for _, alone in pairs)
+
     async with _start_driver(command, proxy) as driver:
-        return [(await burst(MIXED_BURST), await burst(LOCAL_BURST)) for _ in range(LATENCY_PAIRS)]
+        return [await window() for _ in range(LATENCY_WINDOWS)]
 
 
 def _measure_distant_proxy(language: str, workers: int) -> Result:

@@ -156,11 +156,11 @@ def main() -> None:
             continue
 
         print(f"| {name} | {outcome.format_cells()} |", flush=True)
-        if outcome.lost or outcome.recovery is None:
+        if outcome.lost or outcome.recovery is None or outcome.done < outcome.started:
             failed.append(name)
 
     if failed:
-        raise BenchmarkError(f"these rows lost a lease, did not recover or could not be measured: {', '.join(failed)}")
+        raise BenchmarkError(f"these rows lost a lease or a job, did not recover or had an error: {', '.join(failed)}")
 
 
 if __name__ == "__main__":

@@ -13,8 +13,11 @@ const JOB_INTERVAL = 10;
 const WORK_TIME = 20;
 const MAX_JOB_TIME = 250;
 const TIME_BEFORE_FAULT = 2_000;
-// The time without a late job that confirms a recovery.
-const STABLE_TIME = 3_000;
+// The time without a late job that confirms a recovery. It exceeds the renewal period, so that it
+// includes a renewal of every lease.
+const STABLE_TIME = 4_000;
+// The time for which the last jobs may still run.
+const DRAIN_TIMEOUT = 5_000;
 const RECOVERY_TIMEOUT = 15_000;
 // The number of held leases that are acquired or released at once.
 const GROUP_SIZE = 50;
@@ -122,7 +125,8 @@ async function waitForRecovery() {
 async function observe() {
   const recovery = await waitForRecovery();
   clearInterval(jobTimer);
-  await sleep(MAX_JOB_TIME);
+  const drainEndsAt = performance.now() + DRAIN_TIMEOUT;
+  while (jobs.some((job) => !job.endedAt) && performance.now() < drainEndsAt) await sleep(WORK_TIME);
 
   const failed = jobs.filter((job) => job.error);
   if (failed.length > 0) console.error(`failed jobs: ${failed.length}; the first error: ${failed[0].error}`);
