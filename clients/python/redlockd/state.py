@@ -63,6 +63,8 @@ class LeaseState:
         self.worker: object = None
         self._pid = os.getpid()
         self._row = row
+        #: The value of `renewed` that `next_event` last read, and the end of that renewal period.
+        self._renewal_period = -math.inf, math.inf
         self._losses: list[Lost] = []
         # Append-only like `_losses`. Most leases never need their event, which is costly to create.
         self._events: list[threading.Event] = []
@@ -114,11 +116,18 @@ class LeaseState:
         return min(self._row[_END], self.max_hold_until) - self.notice
 
     def next_event(self, fraction: float) -> float:
-        """Returns when to renew (`fraction` of the TTL after the last renewal) or signal a loss."""
+        """Returns when to renew (once per `fraction` of the TTL) or signal a loss."""
+        renewed, period = self._row[_RENEWED], self.ttl * fraction
+        previous, due = self._renewal_period
+        if renewed != previous and period > 0:
+            # An outage ends for all leases at once. They return to their old rhythm, or they would
+            # be renewed in one burst from then on.
+            lateness = max(renewed - due, 0) % period
+            due = renewed + period - lateness
+            self._renewal_period = renewed, due
         # The proxy shortens renewals after an operator has lowered the maximum TTL.
-        renewed = self._row[_RENEWED]
-        delay = min(self.ttl * fraction, (self._row[_END] - self.notice - renewed) * 2 / 3)
-        return min(renewed + delay, self.lost_at)
+        delay = min(period, (self._row[_END] - self.notice - renewed) * 2 / 3)
+        return min(due, renewed + delay, self.lost_at)
 
     @property
     def loss(self) -> Lost | None:

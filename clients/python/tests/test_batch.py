@@ -121,6 +121,17 @@ class Grouping(BatchTestCase):
         self.assertLessEqual(len(self.renewals()), 15)
         self.assertEqual(self.loss_times, [])
 
+    def test_leases_return_to_their_rhythm_after_an_outage(self) -> None:
+        self.hold()
+        self.advance(0.5)
+        self.hold()
+        self.first["Renew"] = self.second["Renew"] = NO_QUORUM
+        self.advance(1.1)
+        self.first["Renew"] = self.second["Renew"] = 0, RENEWED
+        self.advance(3.1)
+        later = [(time, names) for _, time, names in self.renewals() if time > 2.9]
+        self.assertEqual(later, [(3, "0"), (3.5, "1"), (4, "0"), (4.5, "1")])
+
     def test_downgrade_postpones_the_regular_renewal(self) -> None:
         state, _ = self.hold(), self.hold()
         self.advance(0.5)
@@ -179,7 +190,7 @@ class Results(BatchTestCase):
         self.first["RenewBatch"] = HANG
         self.hold(notice=0.5), self.hold(ttl=3.75)
         self.advance(2.7)
-        expected = [("first", 1, "0 1"), ("second", 1.5, "0 1"), ("second", 2.5, "0 1")]
+        expected = [("first", 1, "0 1"), ("second", 1.5, "0 1"), ("second", 2, "0"), ("second", 2.5, "1")]
         self.assertEqual((self.renewals(), len(self.errors)), (expected, 2))
 
     def test_losses_are_signalled_on_time_if_every_proxy_hangs(self) -> None:
