@@ -91,6 +91,33 @@ func (b batchTest) takeHookErrors() (errs []string) {
 	return errs
 }
 
+func TestLeasesReturnToTheirRhythmAfterAnOutage(t *testing.T) {
+	simulateBatches(t, func(b batchTest) {
+		// Both proxies respond to each lease's attempts when the outage ends.
+		paused := func(w http.ResponseWriter, r *http.Request) {
+			time.Sleep(7500*time.Millisecond - now())
+			respondOK(`{"renewed": {"validity": "12s"}}`)(w, r)
+		}
+		b.first.on("Renew", paused)
+		b.second.on("Renew", paused)
+		b.lock(batchTTL, "a")
+		runUntil(2 * time.Second)
+		b.lock(batchTTL, "b")
+		runUntil(15 * time.Second)
+
+		var later []string
+		for _, proxy := range []*mock{b.first, b.second} {
+			for _, request := range append(proxy.requests("Renew"), proxy.requests("RenewBatch")...) {
+				if request.at > 9*time.Second {
+					later = append(later, fmt.Sprint(request.at, renewedNames(request)))
+				}
+			}
+		}
+		sort.Strings(later)
+		expectEqual(b.T, "later renewals", strings.Join(later, ", "), "10s [b], 12s [a], 14s [b]")
+	})
+}
+
 func TestBatchGroupsLeasesWithinATwelfthOfTheirOwnTTL(t *testing.T) {
 	simulateBatches(t, func(b batchTest) {
 		b.lock(batchTTL, "a")
@@ -171,7 +198,7 @@ func TestBatchResultsApplyPerLease(t *testing.T) {
 		}, "\n"))
 		runUntil(9 * time.Second)
 		b.expectRequests(b.second, "Renew", "")
-		b.expectRequests(b.second, "RenewBatch", "5s:denied,empty,failed 9s:denied,empty,failed")
+		b.expectRequests(b.second, "RenewBatch", "5s:denied,empty,failed 8s:denied,empty,failed")
 	})
 }
 
@@ -207,7 +234,7 @@ func TestBatchAtAHungProxyFailsOverLikeASingleRenewal(t *testing.T) {
 				b.first.on("Renew", hangs)
 				b.first.on("RenewBatch", hangs)
 				b.lock(ttl, names...)
-				runUntil(ttl * 2 / 3)
+				runUntil(ttl / 2)
 				b.expectRequests(b.second, method, want+":"+strings.Join(names, ","))
 			})
 		}

@@ -43,6 +43,8 @@ type heldLock struct {
 	minHoldUntil time.Duration
 	// end is the expiry time, and due is the time of the next renewal.
 	end, due time.Duration
+	// regularDue is the time of the regular renewal. Unlike due, it stays the same during retries.
+	regularDue time.Duration
 	// releaseAt is maxHoldEnd once its loss signal was sent. The client then releases the lock itself.
 	releaseAt time.Duration
 	// last is the proxy that granted or last renewed the lease. next gets the next renewal.
@@ -65,7 +67,7 @@ func (c *Client) newLease(ctx context.Context, grant *grant, name string, option
 		ttl: options.TTL, notice: options.Notice, maxHoldSignal: never, maxHoldEnd: never,
 		slots: options.Slots, isSubtree: options.Subtree, isShared: options.Shared,
 		released: make(chan struct{}), holders: make(map[*Lease]func(cause error), 1),
-		end: grant.end, releaseAt: never,
+		end: grant.end, regularDue: never, releaseAt: never,
 	}
 	at := c.clock.now()
 	h.calls, h.cancelCalls = context.WithCancel(c.calls)

@@ -126,6 +126,14 @@ func (h *heldLock) applyRenewal(via *proxy, result renewal, at time.Duration) {
 
 // planRenewal sets the time and proxy of the regular renewal that follows a grant or a renewal.
 func (h *heldLock) planRenewal(by *proxy, at time.Duration) {
+	period := h.ttl / 3
+	// An outage ends for all leases at once. They return to their old rhythm, or they would be
+	// renewed in one burst from then on. Only the first of several responses ends the period.
+	if h.attempts > 0 && period > 0 {
+		lateness := atLeast(at-h.regularDue, 0) % period
+		h.regularDue = at + period - lateness
+	}
+	h.regularDue = atMost(h.regularDue, at+atMost(period, (h.lostAt()-at)/2))
+	h.due = h.regularDue
 	h.last, h.next, h.errs, h.attempts = by, by, proxyErrors{}, 0
-	h.due = at + atMost(h.ttl/3, (h.lostAt()-at)/2)
 }
