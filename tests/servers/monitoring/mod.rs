@@ -154,7 +154,7 @@ async fn readiness_reflects_whether_locks_can_be_granted() {
         (status == 503).then_some(text)
     })
     .await;
-    assert_contains(&text, &[&cluster.counter().address(), "fencing"]);
+    assert_contains(&text, &[&cluster.counter().address(), "counter server"]);
 }
 
 #[tokio::test]
