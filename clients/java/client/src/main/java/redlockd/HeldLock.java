@@ -51,6 +51,9 @@ final class HeldLock {
   private long renewalDue;
   private long holdEnd;
 
+  /** The time of the regular renewal. Unlike renewalDue, it stays the same during retries. */
+  private long regularDue = FOREVER;
+
   /** The time of the automatic release, and of the loss signal that precedes it. */
   private long releaseAt;
 
@@ -120,12 +123,20 @@ final class HeldLock {
 
   /** Sets the time and proxy of the regular renewal that follows a grant or a renewal. */
   private void planRenewal(Proxy proxy, long now) {
+    long period = options.ttl / 3;
+    // An outage ends for all leases at once. They return to their old rhythm, or they would be
+    // renewed in one burst from then on. Only the first of several responses ends the period.
+    if (hasAttempted) {
+      long lateness = Math.max(now - regularDue, 0) % period;
+      regularDue = now + period - lateness;
+    }
+    regularDue = Math.min(regularDue, now + Math.min(period, (expiry - notice - now) / 2));
+    renewalDue = regularDue;
     lastProxy = proxy;
     nextProxy = proxy;
     awaitedProxy = null;
     hasAttempted = false;
     errors.clear();
-    renewalDue = now + Math.min(options.ttl / 3, (expiry - notice - now) / 2);
   }
 
   private void tick() {

@@ -15,6 +15,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BiFunction;
+import java.util.function.Supplier;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -23,6 +24,9 @@ import redlock.v1.Lock.Granted;
 import redlock.v1.Lock.RenewBatchRequest;
 import redlock.v1.Lock.RenewBatchResponse;
 import redlock.v1.Lock.RenewRequest;
+import redlock.v1.Lock.RenewResponse;
+import redlock.v1.Lock.Renewed;
+import redlockd.Proxy.Reply;
 
 /** The shared renewal tick, batch calls and the fallback to single calls. */
 class BatchRenewalTest {
@@ -98,6 +102,35 @@ class BatchRenewalTest {
 
   private static void awaitRenewal(Lease follower) {
     Await.until("a renewal", () -> follower.validFor().toMinutes() > 30);
+  }
+
+  @Test
+  void lateLeaseReturnsToItsRhythm() throws Exception {
+    EventLoop loop = new EventLoop();
+    Proxy proxy = new Proxy("unused", loop, () -> new InMemoryProxy(Duration.ofHours(1)));
+    long minute = 60 * SECOND;
+    Renewed.Builder renewed = Renewed.newBuilder().setValidity(Durations.proto(60 * minute));
+    RenewResponse response = RenewResponse.newBuilder().setRenewed(renewed).build();
+    Supplier<CompletableFuture<List<Boolean>>> outage =
+        () -> {
+          HeldLock held =
+              new HeldLock(
+                  new ProxyRing(loop, List.of(proxy)),
+                  new RenewalScheduler(loop),
+                  new Grant("a", "id", 1, 0, proxy, LeaseClock.now() + 60 * minute, 0, null),
+                  LONG.ttl(Duration.ofHours(1)),
+                  (name, error) -> {});
+          long due = LeaseClock.now() + 20 * minute;
+          Reply<RenewResponse> reply = new Reply<>(response, held.beginRegularRenewal(due), due);
+          // The responses to the first attempt and to a retry arrive when the outage ends.
+          held.onRenewalReply(reply, due + 5 * minute);
+          held.onRenewalReply(reply, due + 5 * minute);
+          List<Boolean> isDue = List.of(held.tick(due + 15 * minute), held.tick(due + 20 * minute));
+          held.lose("the test has ended");
+          return completedFuture(isDue);
+        };
+
+    assertThat(EventLoop.get(loop.submit(outage))).containsExactly(false, true);
   }
 
   @Test
