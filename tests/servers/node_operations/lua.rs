@@ -83,7 +83,8 @@ const SCRIPTS: [&str; 72] = [
     "local reply = redis.pcall('SET', 'a', 'x', 'PX', 0) return reply.err ~= nil",
     "local reply = redis.pcall('SET', 'a', 'x', 'NX', 'XX') return reply.err ~= nil",
     "local reply = redis.pcall('SET', 'a', 'x', 'PX', '01') return reply.err ~= nil",
-    "local reply = redis.pcall('PEXPIRE', 'counter', '9223372036854775807') return reply.err ~= nil",
+    // The timeout is no 64-bit integer. Redis 6.0 accepts one that only overflows the expiry time.
+    "local reply = redis.pcall('PEXPIRE', 'counter', '9223372036854775808') return reply.err ~= nil",
     "return pcall(function() return no_such_name end)",
 ];
 
