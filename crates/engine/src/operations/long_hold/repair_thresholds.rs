@@ -28,7 +28,7 @@ impl RepairThresholds {
         // All proxies share the room, but each counts only its own holds. An ended hold also has
         // two members.
         let room = self.index_limit.saturating_sub(kept);
-        kept.min(room / 16).max(MIN_CHANGES)
+        kept.min(room / 10).max(MIN_CHANGES)
     }
 
     /// Returns whether a repair prunes `index`. `voters` are the nodes that voted on every page.
@@ -52,8 +52,8 @@ mod tests {
             (None, 1_000),
             (Some(200), 1_000),
             (Some(5_000), 5_000),
-            (Some(40_000), 3_750),
-            (Some(68_000), 2_000),
+            (Some(40_000), 6_000),
+            (Some(80_000), 2_000),
             (Some(99_000), 1_000),
             (Some(150_000), 1_000),
         ] {
