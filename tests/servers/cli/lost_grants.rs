@@ -15,7 +15,7 @@ use tower::ServiceExt;
 use super::{CONFLICT, DONE, UNAVAILABLE};
 use crate::support::*;
 
-/// What the load balancer does after it has lost the response to an acquire.
+/// The reaction of the load balancer after it has lost the response to an acquire.
 #[derive(Clone, Copy, Debug)]
 enum Reaction {
     Resend,
