@@ -45,16 +45,20 @@ async fn a_continued_wait_goes_before_those_that_started_later() {
     let request = AcquireRequest { ttl: seconds(240), wait: seconds(60), ..request_for("a") };
     let held = granted(&mut client, request).await;
 
+    // Only the head makes attempts. If `later` were the head, one could still win the lock.
+    let oldest = AcquireRequest { request_id: vec![8; 16].into(), ..attempt(2) };
+    let head = start_waiting(proxy, AcquireRequest { waited: seconds(1_200), ..oldest }).await;
     let later = start_waiting(proxy, request_for("a")).await;
     let continued =
         start_waiting(proxy, AcquireRequest { waited: seconds(600), ..attempt(2) }).await;
 
-    release(&mut client, &held.lock_id).await;
-    let Ok(Outcome::Granted(first)) = continued.await.unwrap() else { panic!("the wait ended") };
-
-    release(&mut client, &first.lock_id).await;
-    let Ok(Outcome::Granted(second)) = later.await.unwrap() else { panic!("the wait ended") };
-    assert!(token(&second) > token(&first));
+    let mut holder = held;
+    for waiter in [head, continued, later] {
+        release(&mut client, &holder.lock_id).await;
+        let Ok(Outcome::Granted(next)) = waiter.await.unwrap() else { panic!("the wait ended") };
+        assert!(token(&next) > token(&holder));
+        holder = next;
+    }
 }
 
 #[tokio::test]
