@@ -155,13 +155,17 @@ impl ScenarioFixture {
         self.servers.cluster.wait_for_no_keys().await;
     }
 
-    /// Returns the owner label and, if the first proxy knows it, the fencing token of the lock's
-    /// holder.
-    pub async fn holder(&self, name: &str) -> Option<(String, Option<u64>)> {
-        match get(&mut self.servers.first.client().await, name).await.state {
-            Some(State::Held(held)) => Some((held.owner, held.fencing_token)),
-            _ => None,
+    /// Returns the owner label and the fencing token of the lock's holder.
+    pub async fn holder(&self, name: &str) -> Option<(String, u64)> {
+        // On a busy machine, the program can move to the second proxy before its grant.
+        for proxy in [&self.servers.first, &self.servers.second] {
+            if let Some(State::Held(held)) = get(&mut proxy.client().await, name).await.state
+                && let Some(token) = held.fencing_token
+            {
+                return Some((held.owner, token));
+            }
         }
+        None
     }
 }
 

@@ -20,7 +20,7 @@ pub async fn held_for_five_ttls(program: Program) {
     let rival = fixture.rival("a").await;
 
     fixture.assert_held_for(1, &rival, 5 * TTL).await;
-    assert_eq!(fixture.holder("a").await, Some(("ann".to_owned(), Some(token))));
+    assert_eq!(fixture.holder("a").await, Some(("ann".to_owned(), token)));
     fixture.release_and_finish(1, token, rival).await;
 }
 
