@@ -275,6 +275,12 @@ fn step(servers: &[&NodeStatus]) -> Option<String> {
     let noun = if servers.len() == 1 { "server" } else { "servers" };
 
     Some(match (first.state(), first.role()) {
+        // A hung server keeps its data, so a restart is not the first step.
+        (NodeState::Down, _) if has_timed_out(first) => format!(
+            "Check the network to {address}, and whether Redis hangs there: try `redis-cli \
+             SLOWLOG GET`, and look for background saves and a full disk. Start it if it has \
+             stopped."
+        ),
         (NodeState::Down, NodeRole::Fence) => format!(
             "Restart the counter server at {names}, or start an empty server at \
              that address. Fencing tokens keep increasing either way."
@@ -303,6 +309,13 @@ fn step(servers: &[&NodeStatus]) -> Option<String> {
         }
         (NodeState::Quarantined, _) => return quarantine_step(servers, &names),
     })
+}
+
+/// Returns whether the server's last connection ended in a timeout, as opposed to an error.
+fn has_timed_out(server: &NodeStatus) -> bool {
+    ["connection attempt timed out", "did not respond"]
+        .iter()
+        .any(|why| server.detail.contains(why))
 }
 
 fn current_address(node: &NodeStatus) -> &str {
@@ -488,6 +501,20 @@ mod tests {
             let found =
                 NodeStatus { primary: "r7:6379".into(), state: state.into(), ..slot.clone() };
             assert!(step(&[&found]).unwrap().contains("at r7:6379"), "{state:?}");
+        }
+    }
+
+    #[test]
+    fn advice_for_a_server_that_times_out_does_not_start_with_a_restart() {
+        for detail in [
+            "the Redis connection attempt timed out after 1s (see nodes.timeout)",
+            "the node did not respond for 2s (see nodes.timeout); reconnecting",
+        ] {
+            let hung = node(1, NodeState::Down, detail);
+            let counter = NodeStatus { role: NodeRole::Fence.into(), ..hung.clone() };
+            for server in [hung, counter] {
+                assert!(step(&[&server]).unwrap().starts_with("Check the network to r1:6379"));
+            }
         }
     }
 
