@@ -104,8 +104,7 @@ async fn distant_waiter(stage: ScenarioDriver, name: &str, slots: u32, count: us
     let workers = Workers::start(&stage, name, slots, count);
     let busy_proxies = stage.world.size.proxies as u32 - 1;
     // The first wait also opens the subscription, which takes as long as two turns.
-    // In about 2 % of the seeds, a semaphore's waiter needs one more turn.
-    let limit = TURN * slots * (2 + 3 * busy_proxies + u32::from(slots > 1));
+    let limit = TURN * slots * (2 + 3 * busy_proxies);
 
     let reader = if slots == 1 { HoldMode::Shared } else { HoldMode::Exclusive };
     for mode in [HoldMode::Exclusive, reader, HoldMode::Exclusive] {

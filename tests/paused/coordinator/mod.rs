@@ -45,7 +45,7 @@ use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::waiting::wait_queue::QueueFull;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
 use crate::fake_redis::Server;
@@ -69,6 +69,8 @@ struct FakeNodeState {
     listeners: usize,
     /// The time that the node takes to confirm a subscription.
     subscribe_delay: Duration,
+    /// The sender of messages to the latest pub/sub connection.
+    subscriber: Option<mpsc::UnboundedSender<Arc<str>>>,
     /// The signal that closes the node's connection.
     broken: Arc<Notify>,
 }
@@ -87,6 +89,7 @@ impl FakeNode {
             operations: Vec::new(),
             listeners: 0,
             subscribe_delay: Duration::ZERO,
+            subscriber: None,
             broken: Arc::default(),
         })))
     }
@@ -156,19 +159,26 @@ impl Node for FakeNode {
     }
 
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
-        self.with(|state| state.listeners += 1);
-        let listener = SilentSubscription(self.clone());
+        let (sender, messages) = mpsc::unbounded_channel();
+        self.with(|state| {
+            state.listeners += 1;
+            state.subscriber = Some(sender);
+        });
+        let listener = FakeSubscription { node: self.clone(), messages };
         Box::pin(async { Ok(Box::new(listener) as Box<dyn PubSubConnection>) })
     }
 }
 
-/// A pub/sub connection that confirms every command and delivers no message.
-struct SilentSubscription(FakeNode);
+/// A pub/sub connection that confirms every command and delivers only the messages of a test.
+struct FakeSubscription {
+    node: FakeNode,
+    messages: mpsc::UnboundedReceiver<Arc<str>>,
+}
 
-impl PubSubConnection for SilentSubscription {
+impl PubSubConnection for FakeSubscription {
     fn subscribe(&self, _: &[PubSubChannel]) -> BoxFuture<'_, Result<(), ConnectionError>> {
         Box::pin(async {
-            sleep(self.0.with(|state| state.subscribe_delay)).await;
+            sleep(self.node.with(|state| state.subscribe_delay)).await;
             Ok(())
         })
     }
@@ -178,7 +188,7 @@ impl PubSubConnection for SilentSubscription {
     }
 
     fn next(&mut self) -> BoxFuture<'_, Result<Arc<str>, ConnectionError>> {
-        Box::pin(std::future::pending())
+        Box::pin(async { Ok(self.messages.recv().await.unwrap()) })
     }
 }
 

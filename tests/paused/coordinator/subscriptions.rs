@@ -1,6 +1,7 @@
-//! Tests when a waiter subscribes to wake-ups (`docs/design/protocol/wait-queues.md`, "Wake-ups").
+//! Tests when a waiter subscribes to wake-ups, and which ones make it retry
+//! (`docs/design/protocol/wait-queues.md`, "Wake-ups").
 //!
-//! The node delivers no message, so each deletion of a key is a release that the waiter has missed.
+//! A node publishes nothing by itself, so deleting a key is a release that the waiter has missed.
 
 use super::*;
 
@@ -8,9 +9,21 @@ use super::*;
 const POLL_MS: u128 = 250;
 
 async fn listening_world() -> TestCluster {
-    let world = world(1).await;
-    tokio::spawn(world.coordinator.clone().run_subscription(0));
+    listening_world_of(1).await
+}
+
+async fn listening_world_of(nodes: usize) -> TestCluster {
+    let world = world(nodes).await;
+    for node in 0..nodes {
+        tokio::spawn(world.coordinator.clone().run_subscription(node));
+    }
     world
+}
+
+/// Publishes a wake-up for another proxy's release of the lock `a`.
+fn announce(node: &FakeNode, release: u32) {
+    let message = format!("other.{release} lock:a").into();
+    node.with(|state| state.subscriber.as_ref().unwrap().send(message).ok());
 }
 
 fn channel_of(name: &str) -> PubSubChannel {
@@ -165,4 +178,66 @@ async fn free_locks_do_not_keep_an_idle_channel_open() {
 
     let _neighbour = start_neighbour(&world).await;
     assert_eq!(listeners(&world), 2, "the first connection was closed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_is_woken_during_every_attempt_keeps_an_idle_channel_open() {
+    let world = listening_world().await;
+    let node = &world.nodes[0];
+    start_neighbour(&world).await.abort();
+
+    node.set_delay(40);
+    node.hold_for("a", 300_000);
+    let _waiter = world.start(waiting()).await;
+    for release in 0..200 {
+        announce(node, release);
+        sleep(Duration::from_millis(10)).await;
+        world.coordinator.run_maintenance();
+    }
+
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!(listeners(&world), 1, "the first connection was closed");
+}
+
+/// Starts a waiter for the held lock `a`, and lets it reach its slowest polls.
+async fn start_sleeping_waiter(world: &TestCluster) -> PendingAcquire {
+    world.nodes.iter().for_each(|node| node.hold_for("a", 300_000));
+    let waiter = world.start(waiting()).await;
+    sleep(Duration::from_secs(10)).await;
+    waiter
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_that_reaches_one_node_early_is_taken_without_a_poll() {
+    for (count, quorum) in [(3, 2), (5, 3)] {
+        for early in 0..count {
+            let world = listening_world_of(count).await;
+            let waiter = start_sleeping_waiter(&world).await;
+
+            for node in world.nodes.iter().cycle().skip(early).take(quorum) {
+                assert!(!waiter.is_finished());
+                node.delete_lock("a");
+                announce(node, 1);
+                sleep(Duration::from_millis(60)).await;
+            }
+            assert!(waiter.is_finished(), "node {early} of {count} was early");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wake_ups_of_a_minority_after_the_quorum_cause_no_attempt() {
+    let world = listening_world_of(5).await;
+    let _waiter = start_sleeping_waiter(&world).await;
+    let attempts = || world.nodes.iter().map(|node| node.with(|state| state.sets)).sum::<usize>();
+
+    let first_node = crc32fast::hash(b"a") as usize % 5;
+    let mut nodes = world.nodes.iter().cycle().skip(first_node);
+    nodes.by_ref().take(3).for_each(|node| announce(node, 1));
+    sleep(Duration::from_millis(60)).await;
+
+    let before = attempts();
+    nodes.take(2).for_each(|node| announce(node, 1));
+    sleep(Duration::from_millis(60)).await;
+    assert_eq!(attempts(), before);
 }

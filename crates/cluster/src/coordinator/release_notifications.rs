@@ -2,7 +2,7 @@
 //! (`docs/design/protocol/wait-queues.md`, "Wake-ups").
 //!
 //! Each node has 256 pub/sub channels, and a release is published on the one that its name hashes
-//! to. A proxy subscribes only to channels for which a waiter has had to sleep. A lost message
+//! to. A proxy subscribes only to channels for which a caller has had to wait. A lost message
 //! delays a waiter until its next poll.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -272,7 +272,8 @@ impl MessageHandler for NodeMessageHandler {
         // A key that is not a valid lock name under our prefix belongs to another program.
         if let Some(Ok(name)) = name {
             let from_first_node = coordinator.first_node(&name) == self.node;
-            coordinator.wait_queues.on_remote_release(&name, freed.sender, from_first_node);
+            let quorum = coordinator.quorum();
+            coordinator.wait_queues.on_remote_release(&name, freed.sender, from_first_node, quorum);
         }
     }
 

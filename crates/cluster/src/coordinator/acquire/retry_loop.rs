@@ -274,6 +274,9 @@ async fn wait_in_queue<'a>(
                 if failure.is_final() || schedule.is_over(coordinator) {
                     return Some(Err(failure));
                 }
+                // At a busy lock, a wake-up can arrive during every attempt, so the waiter never
+                // sleeps. Its channel must stay open anyway.
+                coordinator.listen_for(&spec.name, spec.slots);
                 schedule.on_failure(&failure, coordinator, spec);
                 // Check for notifications that arrived during the attempt.
                 continue;
@@ -281,7 +284,7 @@ async fn wait_in_queue<'a>(
         };
 
         drop(permit.take());
-        // Only a sleeping waiter needs wake-ups, so a free lock costs no subscription.
+        // A waiter that is granted its first attempt needs no wake-ups, and never subscribes.
         coordinator.listen_for(&spec.name, spec.slots);
 
         let deadline = spec.deadline.filter(|at| until.is_none_or(|until| *at <= until));
@@ -346,6 +349,8 @@ struct RetrySchedule {
     has_seen_holder: bool,
     /// Whether the last holder that an attempt identified is a resent copy of this request.
     has_seen_copy: bool,
+    /// Whether a quorum has reported a holder since the last wake-up from another proxy.
+    was_refused_since_wake_up: bool,
     /// Whether the waiter needs a turn request, because the lock is in use at another proxy.
     wants_turn: bool,
     /// The reference that counts this waiter among the pollers, from its first failure on.
@@ -364,6 +369,7 @@ impl RetrySchedule {
             has_attempted: false,
             has_seen_holder: false,
             has_seen_copy: false,
+            was_refused_since_wake_up: false,
             wants_turn: false,
             poller: None,
         }
@@ -411,6 +417,9 @@ impl RetrySchedule {
         spec: &AcquireRequest,
     ) {
         self.failures += 1;
+        self.was_refused_since_wake_up =
+            matches!(failure, AcquireError::Contended { settled: true, .. });
+
         let failures = if self.one_first == 0 { self.failures } else { self.one_first };
         let poller = self.poller.get_or_insert_with(|| coordinator.wait_queues.pollers.clone());
         let is_subscribed = coordinator.receives_all_releases(&spec.name);
@@ -594,7 +603,13 @@ fn apply_wake_reason(
                 RELEASE_PROPAGATION_DELAY.delay(1, coordinator.env.random())
             };
             schedule.failures = schedule.failures.max(1);
+            schedule.was_refused_since_wake_up = false;
             schedule.retry_within(delay, coordinator);
+            (Some(WakeCause::RemoteRelease), None)
+        }
+        // The refusal may have come from nodes that the release had not reached yet.
+        WakeReason::ReleasedOnQuorum if schedule.was_refused_since_wake_up => {
+            schedule.retry_within(Duration::ZERO, coordinator);
             (Some(WakeCause::RemoteRelease), None)
         }
         WakeReason::SubscriptionChanged if schedule.failures > 0 => {
@@ -603,7 +618,7 @@ fn apply_wake_reason(
         }
         // This waiter has not been refused yet, but the queue's last refusal may be outdated.
         WakeReason::SubscriptionChanged => (None, None),
-        WakeReason::None => {
+        WakeReason::ReleasedOnQuorum | WakeReason::None => {
             reuse_last_refusal(coordinator, spec, queue, schedule);
             (None, None)
         }

@@ -13,6 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::lease::{HoldMode, LockName};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::semaphore::slot_of;
+use redlockd_engine::quorum::Quorum;
 use redlockd_engine::waiting::deadlock::DeadlockCycle;
 use redlockd_engine::waiting::wait_queue::{QueueFull, ReleaseAction, WaitQueues, WaiterTicket};
 use tokio::sync::Notify;
@@ -71,6 +72,8 @@ struct WaiterNotifications {
     handover: Option<Arc<VoteCollector>>,
     /// The ID of the latest release through another proxy. Every node announces each release.
     last_remote_release: Option<Arc<str>>,
+    /// The number of nodes that have announced `last_remote_release`.
+    announcements: usize,
     /// The most recently released semaphore slot that this waiter may take.
     freed: Option<u32>,
     /// A detected deadlock. If set, this waiter's request must fail in order to break it.
@@ -81,6 +84,18 @@ struct WaiterNotifications {
     gone: bool,
 }
 
+impl WaiterNotifications {
+    /// Records that a node has announced `release`. Returns the number of nodes that have done so.
+    fn count_announcement(&mut self, release: &str) -> usize {
+        if self.last_remote_release.as_deref() != Some(release) {
+            self.last_remote_release = Some(release.into());
+            self.announcements = 0;
+        }
+        self.announcements += 1;
+        self.announcements
+    }
+}
+
 /// The reason why the first waiter in a queue was woken.
 ///
 /// If several reasons apply, the variant that is declared last takes precedence.
@@ -89,6 +104,8 @@ pub(crate) enum WakeReason {
     /// No event is pending.
     #[default]
     None,
+    /// A quorum has now announced a release that has already woken the waiter.
+    ReleasedOnQuorum,
     /// The proxy has just gained or lost its subscription to the lock's release notifications, so
     /// it might have missed a release.
     SubscriptionChanged,
@@ -141,12 +158,13 @@ impl Waiter {
     /// if the waiter has left the queue.
     ///
     /// Every node announces the same release. A duplicate wakes the waiter only if it comes from
-    /// the node that waiters ask first when they retry.
-    fn on_remote_release(&self, release: &str, from_first_node: bool) -> bool {
-        let previous = self.wake_state().last_remote_release.replace(release.into());
-        let is_new = previous.as_deref() != Some(release);
-        if is_new || from_first_node {
+    /// the node that waiters ask first when they retry, or if it completes a quorum.
+    fn on_remote_release(&self, release: &str, from_first_node: bool, quorum: Quorum) -> bool {
+        let announcements = self.wake_state().count_announcement(release);
+        if announcements == 1 || from_first_node {
             self.wake(WakeReason::RemoteRelease { from_first_node })
+        } else if announcements == quorum.size() {
+            self.wake(WakeReason::ReleasedOnQuorum)
         } else {
             !self.wake_state().gone
         }
@@ -241,8 +259,14 @@ impl LocalWaitQueues {
     }
 
     /// Wakes the next waiter after a node has published another proxy's release.
-    pub(crate) fn on_remote_release(&self, name: &LockName, release: &str, from_first_node: bool) {
-        self.wake_heads(name, |head| head.on_remote_release(release, from_first_node));
+    pub(crate) fn on_remote_release(
+        &self,
+        name: &LockName,
+        release: &str,
+        from_first_node: bool,
+        quorum: Quorum,
+    ) {
+        self.wake_heads(name, |head| head.on_remote_release(release, from_first_node, quorum));
     }
 
     /// Wakes the first waiter for `name`. If `name` could be a semaphore slot, also wakes the first
