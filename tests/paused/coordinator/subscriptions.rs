@@ -207,6 +207,16 @@ async fn start_sleeping_waiter(world: &TestCluster) -> PendingAcquire {
     waiter
 }
 
+/// Returns the number of acquire operations that all nodes have received.
+fn attempts(world: &TestCluster) -> usize {
+    world.nodes.iter().map(|node| node.with(|state| state.sets)).sum()
+}
+
+/// Cycles through the nodes, from the one that a waiter for `a` asks first.
+fn nodes_from_first(world: &TestCluster) -> impl Iterator<Item = &FakeNode> {
+    world.nodes.iter().cycle().skip(crc32fast::hash(b"a") as usize % world.nodes.len())
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_release_that_reaches_one_node_early_is_taken_without_a_poll() {
     for (count, quorum) in [(3, 2), (5, 3)] {
@@ -229,15 +239,31 @@ async fn a_release_that_reaches_one_node_early_is_taken_without_a_poll() {
 async fn the_wake_ups_of_a_minority_after_the_quorum_cause_no_attempt() {
     let world = listening_world_of(5).await;
     let _waiter = start_sleeping_waiter(&world).await;
-    let attempts = || world.nodes.iter().map(|node| node.with(|state| state.sets)).sum::<usize>();
 
-    let first_node = crc32fast::hash(b"a") as usize % 5;
-    let mut nodes = world.nodes.iter().cycle().skip(first_node);
+    let mut nodes = nodes_from_first(&world);
     nodes.by_ref().take(3).for_each(|node| announce(node, 1));
     sleep(Duration::from_millis(60)).await;
 
-    let before = attempts();
+    let before = attempts(&world);
     nodes.take(2).for_each(|node| announce(node, 1));
     sleep(Duration::from_millis(60)).await;
-    assert_eq!(attempts(), before);
+    assert_eq!(attempts(&world), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wake_up_of_the_quorum_causes_no_attempt_after_a_refusal_by_one_node() {
+    let world = listening_world_of(3).await;
+    let _waiter = start_sleeping_waiter(&world).await;
+    let round_trip = 40;
+    world.set_delays(&[round_trip; 3]);
+
+    let before = attempts(&world);
+    for node in nodes_from_first(&world).take(2) {
+        announce(node, 1);
+        sleep(Duration::from_millis(round_trip / 2)).await;
+    }
+
+    // The first node has just refused the retry, and the backoff has not ended.
+    sleep(Duration::from_millis(2)).await;
+    assert_eq!(attempts(&world) - before, 1);
 }
