@@ -277,9 +277,8 @@ fn step(servers: &[&NodeStatus]) -> Option<String> {
     Some(match (first.state(), first.role()) {
         // A hung server keeps its data, so a restart is not the first step.
         (NodeState::Down, _) if has_timed_out(first) => format!(
-            "Check the network to {address}, and whether Redis hangs there: try `redis-cli \
-             SLOWLOG GET`, and look for background saves and a full disk. Start it if it has \
-             stopped."
+            "Check the network to {address}, and that Redis runs there. If Redis hangs, look for \
+             background saves and a full disk, and restart the {noun} only as a last resort."
         ),
         (NodeState::Down, NodeRole::Fence) => format!(
             "Restart the counter server at {names}, or start an empty server at \
