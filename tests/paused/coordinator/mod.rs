@@ -258,6 +258,12 @@ const MAILBOX_CAPACITY: usize = 4_200;
 /// Starts a coordinator with `count` nodes. Node calls time out after 1 s, counter calls after 10
 /// s.
 async fn world(count: usize) -> TestCluster {
+    world_with_standbys(count, 0).await
+}
+
+/// Like [`world`], with further nodes that are configured but not in the node list.
+async fn world_with_standbys(members: usize, standbys: usize) -> TestCluster {
+    let count = members + standbys;
     let env: Arc<dyn Env> = Arc::new(crate::PausedEnv);
     let nodes: Vec<FakeNode> = (0..count).map(|i| FakeNode::new(&format!("n{i}"))).collect();
     let fence = FakeNode::new("f");
@@ -294,7 +300,7 @@ async fn world(count: usize) -> TestCluster {
     let labels: Vec<Arc<str>> = (0..count).map(|i| format!("n{i}").into()).collect();
     let metrics = Arc::new(Registry::new().unwrap().metrics(&labels, Some(&"f".into())));
     let settings = CoordinatorSettings {
-        quorum: Quorum::of(count).unwrap(),
+        quorum: Quorum::of(members).unwrap(),
         key_prefix: "lock:".to_owned(),
         drift: DriftFactor::DEFAULT,
         longest_line: 100,

@@ -9,19 +9,18 @@ use super::*;
 const POLL_MS: u128 = 250;
 
 async fn listening_world() -> TestCluster {
-    listening_world_of(1).await
+    listening(world(1).await)
 }
 
-async fn listening_world_of(nodes: usize) -> TestCluster {
-    let world = world(nodes).await;
-    for node in 0..nodes {
+fn listening(world: TestCluster) -> TestCluster {
+    for node in 0..world.nodes.len() {
         tokio::spawn(world.coordinator.clone().run_subscription(node));
     }
     world
 }
 
 /// Publishes a wake-up for another proxy's release of the lock `a`.
-fn announce(node: &FakeNode, release: u32) {
+fn publish(node: &FakeNode, release: u32) {
     let message = format!("other.{release} lock:a").into();
     node.with(|state| state.subscriber.as_ref().unwrap().send(message).ok());
 }
@@ -190,7 +189,7 @@ async fn a_waiter_that_is_woken_during_every_attempt_keeps_an_idle_channel_open(
     node.hold_for("a", 300_000);
     let _waiter = world.start(waiting()).await;
     for release in 0..200 {
-        announce(node, release);
+        publish(node, release);
         sleep(Duration::from_millis(10)).await;
         world.coordinator.run_maintenance();
     }
@@ -221,13 +220,13 @@ fn nodes_from_first(world: &TestCluster) -> impl Iterator<Item = &FakeNode> {
 async fn a_release_that_reaches_one_node_early_is_taken_without_a_poll() {
     for (count, quorum) in [(3, 2), (5, 3)] {
         for early in 0..count {
-            let world = listening_world_of(count).await;
+            let world = listening(world(count).await);
             let waiter = start_sleeping_waiter(&world).await;
 
             for node in world.nodes.iter().cycle().skip(early).take(quorum) {
                 assert!(!waiter.is_finished());
                 node.delete_lock("a");
-                announce(node, 1);
+                publish(node, 1);
                 sleep(Duration::from_millis(60)).await;
             }
             assert!(waiter.is_finished(), "node {early} of {count} was early");
@@ -237,33 +236,48 @@ async fn a_release_that_reaches_one_node_early_is_taken_without_a_poll() {
 
 #[tokio::test(start_paused = true)]
 async fn the_wake_ups_of_a_minority_after_the_quorum_cause_no_attempt() {
-    let world = listening_world_of(5).await;
+    let world = listening(world(5).await);
     let _waiter = start_sleeping_waiter(&world).await;
 
     let mut nodes = nodes_from_first(&world);
-    nodes.by_ref().take(3).for_each(|node| announce(node, 1));
+    nodes.by_ref().take(3).for_each(|node| publish(node, 1));
     sleep(Duration::from_millis(60)).await;
 
     let before = attempts(&world);
-    nodes.take(2).for_each(|node| announce(node, 1));
+    nodes.take(2).for_each(|node| publish(node, 1));
     sleep(Duration::from_millis(60)).await;
     assert_eq!(attempts(&world), before);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_wake_up_of_the_quorum_causes_no_attempt_after_a_refusal_by_one_node() {
-    let world = listening_world_of(3).await;
+    let world = listening(world(3).await);
     let _waiter = start_sleeping_waiter(&world).await;
     let round_trip = 40;
     world.set_delays(&[round_trip; 3]);
 
     let before = attempts(&world);
     for node in nodes_from_first(&world).take(2) {
-        announce(node, 1);
+        publish(node, 1);
         sleep(Duration::from_millis(round_trip / 2)).await;
     }
 
     // The first node has just refused the retry, and the backoff has not ended.
     sleep(Duration::from_millis(2)).await;
     assert_eq!(attempts(&world) - before, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wake_up_of_a_standby_node_does_not_count_towards_the_quorum() {
+    let world = listening(world_with_standbys(3, 2).await);
+    let waiter = start_sleeping_waiter(&world).await;
+
+    let (first_node, standby, second_member) = (2, 3, 0);
+    for node in [first_node, standby, second_member] {
+        assert!(!waiter.is_finished());
+        world.nodes[node].delete_lock("a");
+        publish(&world.nodes[node], 1);
+        sleep(Duration::from_millis(60)).await;
+    }
+    assert!(waiter.is_finished());
 }

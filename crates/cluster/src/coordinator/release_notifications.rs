@@ -266,13 +266,17 @@ impl MessageHandler for NodeMessageHandler {
         if coordinator.channels.is_own_message(freed.sender) {
             return;
         }
+        // A standby node also publishes, but must not count towards the quorum of wake-ups.
+        let quorum = coordinator.quorum();
+        if !quorum.includes(self.node) {
+            return;
+        }
 
         let name =
             freed.key.strip_prefix(&*coordinator.settings.key_prefix).map(LockName::parse_stored);
         // A key that is not a valid lock name under our prefix belongs to another program.
         if let Some(Ok(name)) = name {
             let from_first_node = coordinator.first_node(&name) == self.node;
-            let quorum = coordinator.quorum();
             coordinator.wait_queues.on_remote_release(&name, freed.sender, from_first_node, quorum);
         }
     }

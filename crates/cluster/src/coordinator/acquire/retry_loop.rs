@@ -349,7 +349,7 @@ struct RetrySchedule {
     has_seen_holder: bool,
     /// Whether the last holder that an attempt identified is a resent copy of this request.
     has_seen_copy: bool,
-    /// Whether a quorum has reported a holder since the last wake-up from another proxy.
+    /// Whether a quorum refused the latest attempt, and no new release has been published since.
     was_refused_since_wake_up: bool,
     /// Whether the waiter needs a turn request, because the lock is in use at another proxy.
     wants_turn: bool,

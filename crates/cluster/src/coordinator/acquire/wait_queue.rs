@@ -70,10 +70,10 @@ struct WaiterNotifications {
     reason: WakeReason,
     /// The in-flight attempt that hands the lock from its previous holder directly to this waiter.
     handover: Option<Arc<VoteCollector>>,
-    /// The ID of the latest release through another proxy. Every node announces each release.
+    /// The ID of the latest release through another proxy. Every node publishes each release.
     last_remote_release: Option<Arc<str>>,
-    /// The number of nodes that have announced `last_remote_release`.
-    announcements: usize,
+    /// The number of nodes that have published `last_remote_release`.
+    wake_ups: usize,
     /// The most recently released semaphore slot that this waiter may take.
     freed: Option<u32>,
     /// A detected deadlock. If set, this waiter's request must fail in order to break it.
@@ -85,14 +85,14 @@ struct WaiterNotifications {
 }
 
 impl WaiterNotifications {
-    /// Records that a node has announced `release`. Returns the number of nodes that have done so.
-    fn count_announcement(&mut self, release: &str) -> usize {
+    /// Records that a node has published `release`. Returns the number of nodes that have done so.
+    fn count_wake_up(&mut self, release: &str) -> usize {
         if self.last_remote_release.as_deref() != Some(release) {
             self.last_remote_release = Some(release.into());
-            self.announcements = 0;
+            self.wake_ups = 0;
         }
-        self.announcements += 1;
-        self.announcements
+        self.wake_ups += 1;
+        self.wake_ups
     }
 }
 
@@ -104,7 +104,7 @@ pub(crate) enum WakeReason {
     /// No event is pending.
     #[default]
     None,
-    /// A quorum has now announced a release that has already woken the waiter.
+    /// A quorum has now published a release that has already woken the waiter.
     ReleasedOnQuorum,
     /// The proxy has just gained or lost its subscription to the lock's release notifications, so
     /// it might have missed a release.
@@ -154,16 +154,16 @@ impl Waiter {
         }
     }
 
-    /// Wakes the waiter after a node has announced a release through another proxy. Returns `false`
+    /// Wakes the waiter after a node has published a release through another proxy. Returns `false`
     /// if the waiter has left the queue.
     ///
-    /// Every node announces the same release. A duplicate wakes the waiter only if it comes from
+    /// Every node publishes the same release. A duplicate wakes the waiter only if it comes from
     /// the node that waiters ask first when they retry, or if it completes a quorum.
     fn on_remote_release(&self, release: &str, from_first_node: bool, quorum: Quorum) -> bool {
-        let announcements = self.wake_state().count_announcement(release);
-        if announcements == 1 || from_first_node {
+        let wake_ups = self.wake_state().count_wake_up(release);
+        if wake_ups == 1 || from_first_node {
             self.wake(WakeReason::RemoteRelease { from_first_node })
-        } else if announcements == quorum.size() {
+        } else if wake_ups == quorum.size() {
             self.wake(WakeReason::ReleasedOnQuorum)
         } else {
             !self.wake_state().gone
