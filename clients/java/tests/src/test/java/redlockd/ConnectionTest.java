@@ -9,7 +9,6 @@ import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
 import java.nio.file.Files;
 import java.nio.file.Path;
-import java.time.Duration;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import org.junit.jupiter.api.Test;
@@ -18,7 +17,7 @@ import redlock.v1.Lock.GetRequest;
 import redlock.v1.LockServiceGrpc;
 import redlockd.TestCluster.Server;
 
-/** Failover, cancellation, TLS and Unix sockets, on real servers. */
+/** Failover, TLS and Unix sockets, on real servers. */
 class ConnectionTest {
   private static final LockOptions WAITING = LONG.waitFor(LockOptions.FOREVER);
 
@@ -34,19 +33,6 @@ class ConnectionTest {
           () -> LockServiceGrpc.newBlockingStub(channel).get(request).getWaiters() == count);
     } finally {
       channel.shutdownNow();
-    }
-  }
-
-  @Test
-  void leaseSurvivesKilledProxy() throws Exception {
-    try (Server doomed = TestCluster.addProxy();
-        LockClient client =
-            LockClient.builder().servers(doomed.address(), TestCluster.address()).build();
-        Lease lease = client.lock(name, WAITING.ttl(Duration.ofSeconds(8)))) {
-      doomed.signal("KILL");
-      Thread.sleep(8_500);
-      assertThat(lease.isValid()).isTrue();
-      assertThat(client.tryLock(name)).isEmpty();
     }
   }
 
@@ -77,20 +63,6 @@ class ConnectionTest {
       awaitWaiters(TestCluster.address(), 1);
       held.close();
       Await.result(waiter).release();
-    }
-  }
-
-  @Test
-  void interruptedWaiterLeavesTheQueue() throws Exception {
-    try (LockClient client = TestCluster.client()) {
-      try (Lease held = client.lock(name, WAITING)) {
-        Await.Background<Lease> waiter = Await.background(() -> client.lock(name, WAITING));
-        awaitWaiters(TestCluster.address(), 1);
-        waiter.thread().interrupt();
-        assertThat(waiter.failure()).isInstanceOf(InterruptedException.class);
-        awaitWaiters(TestCluster.address(), 0);
-      }
-      Await.until("a free lock", () -> client.leader(name).isEmpty());
     }
   }
 

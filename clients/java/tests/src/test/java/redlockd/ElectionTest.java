@@ -48,12 +48,6 @@ class ElectionTest {
   }
 
   @Test
-  void competesAgainIfTheWorkReturnsAfterTheLoss() throws Exception {
-    leadAndLose(lease -> {});
-    assertThat(terms).hasValue(2);
-  }
-
-  @Test
   void errorEndsLeadEvenAfterTheLoss() {
     assertThatThrownBy(
             () ->

@@ -7,10 +7,8 @@ import static redlockd.Await.LONG;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
-import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
-import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -125,8 +123,8 @@ class LeaseTest {
   }
 
   @Test
-  void leaderCompetesAgainAfterLossAndResignsOnInterrupt() throws Exception {
-    BlockingQueue<Long> terms = new LinkedBlockingQueue<>();
+  void interruptedLeaderKeepsTheLockUntilItsWorkHasStopped() throws Exception {
+    CompletableFuture<Void> started = new CompletableFuture<>();
     CompletableFuture<Boolean> wasLockedWhileStopping = new CompletableFuture<>();
     Await.Background<Void> leader =
         Await.background(
@@ -135,20 +133,16 @@ class LeaseTest {
                   "a",
                   LONG,
                   lease -> {
-                    terms.add(lease.token());
+                    started.complete(null);
                     try {
                       new CountDownLatch(1).await();
                     } finally {
-                      if (lease.token() > 1) {
-                        wasLockedWhileStopping.complete(locks.isLocked("a"));
-                      }
+                      wasLockedWhileStopping.complete(locks.isLocked("a"));
                     }
                   });
               return null;
             });
-    long firstTerm = terms.take();
-    locks.lose("a");
-    assertThat(terms.take()).isGreaterThan(firstTerm);
+    Await.result(started);
     leader.thread().interrupt();
     assertThat(leader.failure()).isInstanceOf(InterruptedException.class);
     assertThat(wasLockedWhileStopping).isCompletedWithValue(true);
@@ -195,16 +189,6 @@ class LeaseTest {
     assertThat(outer.validFor()).isGreaterThan(Duration.ofMinutes(1));
     locks.lose("a");
     assertThat(Thread.interrupted()).isFalse();
-  }
-
-  @Test
-  void handledFailureOfNestedBlockKeepsTheMinimumHold() throws Exception {
-    LockOptions reentrant = LONG.reentrant(true);
-    try (Lease outer = client.lock("a", reentrant.atMostEvery(Duration.ofHours(1)))) {
-      assertThatThrownBy(() -> client.withLock("a", reentrant, lease -> Integer.parseInt("x")))
-          .isInstanceOf(NumberFormatException.class);
-    }
-    assertThat(locks.isLocked("a")).isTrue();
   }
 
   @Test

@@ -8,7 +8,6 @@ import static redlockd.Await.LONG;
 import java.time.Duration;
 import java.util.List;
 import java.util.function.Supplier;
-import java.util.stream.IntStream;
 import org.assertj.core.api.ThrowableAssert.ThrowingCallable;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -75,54 +74,26 @@ class LockTypesTest {
     }
 
     @Test
-    void exclusiveLockPassesToItsWaiter() throws Exception {
-      Lease lease = client.lock(name, LONG.owner("first"));
-      assertThat(catchThrowableOfType(ContendedException.class, () -> other.lock(name)).owner())
-          .isEqualTo("first");
-      assertThat(other.leader(name)).contains("first");
+    void asyncReleasePassesTheLockOnWithoutSignallingLoss() throws Exception {
+      Lease lease = client.lock(name, LONG);
       var waiter = other.lockAsync(name, WAITING);
       Await.result(lease.releaseAsync());
-      assertThat(Await.result(waiter).token()).isGreaterThan(lease.token());
+      Await.result(waiter);
       assertThat(lease.lost().toCompletableFuture()).isNotDone();
     }
 
     @Test
-    void downgradeAdmitsReadersButNoWriter() throws Exception {
-      try (Lease lease = client.lock(name, LONG)) {
-        assertThat(other.tryLock(name, LONG.shared(true))).isEmpty();
-        lease.downgrade();
-        try (Lease reader = other.lock(name, WAITING.shared(true))) {
-          assertThatThrownBy(reader::downgrade).isInstanceOf(InvalidException.class);
-        }
-        assertThat(other.tryLock(name)).isEmpty();
+    void sharedLeaseCannotBeDowngraded() throws Exception {
+      try (Lease reader = client.lock(name, WAITING.shared(true))) {
+        assertThatThrownBy(reader::downgrade).isInstanceOf(InvalidException.class);
       }
-      assertThat(other.tryLock(name, WAITING)).isPresent();
     }
 
     @Test
-    void multiNameAndSubtreeLocksCoverAllNames() throws Exception {
-      client.lock(name, LONG.and(name + "2"));
-      client.lock("//" + name, LONG.subtree(true));
-      assertThat(
-              catchThrowableOfType(
-                      ContendedException.class, () -> other.lock(name + "3", LONG.and(name + "2")))
-                  .name())
-          .isEqualTo(name + "2");
-      assertThat(other.tryLock("//" + name + "/child")).isEmpty();
-    }
-
-    @Test
-    void requestsBeyondTheDefaultLimitsAreInvalid() {
-      String[] names = IntStream.range(0, 64).mapToObj(i -> name + i).toArray(String[]::new);
+    void reservedLeaderNameDeepPathAndMalformedLockIdAreInvalid() {
       List<ThrowingCallable> calls =
           List.of(
-              () -> client.lock(name, LONG.ttl(Duration.ofHours(1))),
-              () -> client.lock(name, LONG.atMostEvery(Duration.ofDays(36))),
-              () -> client.lock(name, LONG.and(names)),
-              () -> client.lock("redlockd:" + name),
               () -> client.leader("redlockd:" + name),
-              () -> client.lock("x".repeat(509), LONG.slots(2)),
-              () -> client.lock("//a//" + name, LONG.subtree(true)),
               () -> client.lock("/" + "/a".repeat(200)),
               () -> client.attach(name, LONG));
       assertThat(calls)
@@ -130,17 +101,14 @@ class LockTypesTest {
     }
 
     @Test
-    void subtreeConflictsWithExclusiveButNotSharedAncestors() throws Exception {
+    void subtreeIsNamedInRefusalsAndCoversOnlyPaths() throws Exception {
       String root = "//" + name;
       client.lock(root + "/a", LONG.subtree(true));
       assertThat(
               catchThrowableOfType(ContendedException.class, () -> other.lock(root + "/a/b"))
                   .name())
           .isEqualTo(root + "/a");
-      assertThat(other.leader(root + "/a/b")).isEmpty();
       assertThat(other.tryLock(root + "/a//b")).isPresent();
-      assertThat(other.tryLock(root)).isEmpty();
-      assertThat(other.tryLock(root, WAITING.shared(true))).isPresent();
     }
 
     @Test
@@ -148,13 +116,6 @@ class LockTypesTest {
       String lockId = client.lock(name, WAITING.ttl(Duration.ofSeconds(3))).detach();
       other.lock(name, WAITING);
       assertThatThrownBy(() -> client.attach(lockId, LONG)).isInstanceOf(LostException.class);
-    }
-
-    @Test
-    void slotsLimitTheHolders() throws Exception {
-      LockOptions two = LONG.slots(2);
-      assertThat(client.lock(name, two).slot() + other.lock(name, two).slot()).isEqualTo(1);
-      assertThat(other.tryLock(name, two)).isEmpty();
     }
 
     @Test
