@@ -39,11 +39,8 @@ test("malformed arguments are rejected by name before any request", async (t) =>
   assert.equal(proxy.calls.length, 0);
 });
 
-test("`tryLock` resolves to null only for a held lock", simulated(async (sim) => {
-  const responses = [granted(), { contended: {} }, refused(403, "permission_denied")];
-  const one = await sim.start({ Acquire: () => responses.shift() });
-  assert.equal((await one.tryLock("a")).token, 7);
-  assert.equal(await one.tryLock("a"), null);
+test("`tryLock` rejects if the client is not allowed to lock", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => refused(403, "permission_denied") });
   await assert.rejects(one.tryLock("a"), NotAllowed);
 }));
 

@@ -69,22 +69,16 @@ test("errors and inspected objects contain no secret, even if the server echoes 
   for (const secret of secrets) assert(!shown.join().includes(secret), secret);
 });
 
-test("`leader` returns the owner label, or null for a free lock", async (t) => {
-  const proxy = await mock(t, { Get: () => ({ held: { owner: "somebody" } }) });
-  const one = client([proxy]);
-  assert.equal(await one.leader("a"), "somebody");
-  proxy.handlers.Get = () => ({ held: {} });
-  assert.equal(await one.leader("a"), "");
-  proxy.handlers.Get = () => ({ free: {} });
-  assert.equal(await one.leader("a"), null);
+test("`leader` returns an empty label for a holder without one", async (t) => {
+  const proxy = await mock(t, { Get: () => ({ held: {} }) });
+  assert.equal(await client([proxy]).leader("a"), "");
 });
 
 test("all error classes extend `RedlockdError`", () => {
   for (const kind of [Contended, Invalid, Lost, NotAllowed, Unavailable]) assert(new kind("message") instanceof RedlockdError);
 });
 
-test("`Contended` has the unavailable name as a field", async (t) => {
-  const one = client([await mock(t, { Acquire: ({ moreNames }) => ({ contended: { name: moreNames?.[0] } }) })]);
+test("`Contended` has the requested name if the response has none", async (t) => {
+  const one = client([await mock(t, { Acquire: () => ({ contended: {} }) })]);
   await assert.rejects(one.lock("a"), { lockName: "a" });
-  await assert.rejects(one.lock("a", { and: ["b"] }), { lockName: "b" });
 });

@@ -30,21 +30,6 @@ test("with three nodes and two proxies", async (t) => {
 
   // These tests mostly wait, so they run together.
   await t.test("past the first TTL", { concurrency: true }, (t) => Promise.all([
-    t.test("a lock stays exclusive while its holder is blocked, and is handed to the waiter", async () => {
-      const [one, other] = [program(), program()];
-      const held = await one.ask(lock(1, "a", { ttl: SHORT_TTL, owner: "the first" }), "held");
-      assert.equal((await other.ask(lock(1, "a"), "contended")).owner, "the first");
-      one.do({ do: "block", id: 2, for: SHORT_TTL + 500 });
-      other.do(lock(2, "a", { wait: 60_000 }));
-      await one.waitForEvent(2, "done");
-      assert((await one.ask({ do: "valid", id: 1 }, "valid")).valid_for > 0);
-      assert(!other.lines.some((line) => line.includes('"is":"held"')));
-      await one.ask({ do: "release", id: 1 }, "released");
-      const next = await other.waitForEvent(2, "held");
-      assert(next.token > held.token);
-      await other.ask({ do: "release", id: 2 }, "released");
-    }),
-
     t.test("many leases are renewed in batches", async (t) => {
       const renewed = new Set();
       const forward = async (message, { path }) => {
@@ -59,17 +44,6 @@ test("with three nodes and two proxies", async (t) => {
       const firstExpiry = performance.now() + 9_000;
       await until("batch renewals past the first expiry", () => renewed.size >= 30 && performance.now() > firstExpiry);
       for (const lease of leases) assert(lease.isValid && await lease.release());
-    }),
-
-    t.test("a downgraded lease admits readers, and is still renewed and released", async () => {
-      await one.ask(lock(36, "d", { ttl: SHORT_TTL }), "held");
-      await other.ask(lock(36, "d", { shared: true, try: true }), "busy");
-      await one.ask({ do: "downgrade", id: 36 }, "downgraded");
-      await other.ask(lock(37, "d", { shared: true }), "held");
-      await other.ask({ do: "release", id: 37 }, "released");
-      await other.ask(lock(38, "d", { wait: SHORT_TTL + 500 }), "contended");
-      await one.ask({ do: "release", id: 36 }, "released");
-      await other.ask(lock(39, "d"), "held");
     }),
 
     t.test("another process becomes the leader when the leader is killed", async () => {
@@ -128,14 +102,6 @@ test("with three nodes and two proxies", async (t) => {
     });
   });
 
-  await t.test("slots limit the number of holders", async () => {
-    const slots = await Promise.all([10, 11].map((id) => one.ask(lock(id, "s", { slots: 2 }), "held")));
-    assert.deepEqual(slots.map(({ slot }) => slot).sort(), [0, 1]);
-    await other.ask(lock(10, "s", { slots: 2 }), "contended");
-    await one.ask({ do: "release", id: 10 }, "released");
-    await other.ask(lock(11, "s", { slots: 2 }), "held");
-  });
-
   await t.test("a cancelled wait leaks no lease", async () => {
     const [holder, waiter] = [client(proxies), client(proxies)];
     // The grant can cross the cancellation and exist briefly. A leaked one would outlast the wait.
@@ -148,17 +114,6 @@ test("with three nodes and two proxies", async (t) => {
       assert([undefined, cancel.signal.reason].includes(await waiting));
     }
     await holder.using("c", { wait: 20_000 }, () => {});
-  });
-
-  await t.test("`at_most_every` blocks other clients after the release, unless the work failed", async () => {
-    await one.ask(lock(30, "e", { at_most_every: 4_000 }), "held");
-    await one.ask({ do: "release", id: 30, failed: true }, "released");
-    await one.ask(lock(31, "e", { at_most_every: 60_000 }), "held");
-    await one.ask({ do: "release", id: 31 }, "released");
-    await other.ask(lock(30, "e"), "contended");
-    await one.ask(lock(32, "f", { at_most_every: 1_000 }), "held");
-    await one.ask({ do: "release", id: 32 }, "released");
-    await other.ask(lock(31, "f", { wait: 60_000 }), "held");
   });
 
   await t.test("a hold of 35 days outlasts its lease and shows its reason", async () => {
