@@ -11,7 +11,6 @@ import threading
 import time
 import unittest
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
@@ -23,7 +22,6 @@ from mock_proxy import until
 import redlockd
 import redlockd.aio
 from redlockd import clock
-from redlockd.acquisition import Acquisition
 from redlockd.connection import Connection
 from redlockd.proxy import Proxy
 
@@ -185,27 +183,6 @@ class LongWaits(ClusterTestCase):
         )
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=20) as response:
             return [waiter["owner"] for waiter in json.load(response).get("line", [])]
-
-    def test_sliced_wait_keeps_its_queue_position(self):
-        def wait(owner):
-            self.client.lock("a", wait=120, owner=owner).acquire().release()
-
-        async def wait_in_short_slices(acquisition, proxy, fields, wait, send=Acquisition._send):
-            if acquisition._request.owner == "first":
-                slices.append(fields)
-                fields["wait"] = "0.5s"
-            return await send(acquisition, proxy, fields, wait)
-
-        slices = []
-        with patch.object(Acquisition, "_send", wait_in_short_slices), ThreadPoolExecutor(2) as pool:
-            with self.client.lock("a", ttl=120):
-                for owner in ("first", "second"):
-                    pool.submit(wait, owner)
-                    until("the waiter", lambda owner=owner: owner in self.waiters("a"))
-                before = len(slices)
-                until("a later slice", lambda: len(slices) > before)
-                queue = until("both waiters", lambda: len(queue := self.waiters("a")) == 2 and queue)
-                self.assertEqual(queue, ["first", "second"])
 
     def test_cancelled_waiter_leaves_the_queue_even_if_the_disconnect_is_hidden(self):
         async def main():

@@ -208,20 +208,6 @@ class Cancellation(MockTestCase):
         until("a release", lambda: server.messages("Release"))
 
 
-class BlockedEventLoop(MockTestCase):
-    def test_renewals_continue(self):
-        server = self.start()
-
-        async def main():
-            async with redlockd.aio.Client(server.url) as client, client.lock("a", ttl=1.5) as lease:
-                end = lease._state.end
-                # This wait blocks the event loop.
-                until("renewals", lambda: len(server.messages("Renew")) >= 2 and lease._state.end > end)
-                self.assertTrue(lease.is_valid)
-
-        asyncio.run(main())
-
-
 class VirtualClientTestCase(TimingTestCase):
     """A synchronous client on the virtual clock, for tests in which a lease expires."""
 
