@@ -150,11 +150,14 @@ impl NodeGroupRouter {
                 let is_done = outcome == Ok(HoldReplicationTotals::default())
                     && (!has_holds || nodes_read >= voters.count());
                 let mut pause = RETRY_DELAY;
-                // Many proxies can cause the same activity together.
-                let was_quiet =
-                    |totals: HoldReplicationTotals| totals.index_updates < thresholds.changes();
-                if outcome.is_ok_and(was_quiet) || mutant!("ended-holds-keep-the-pause") {
-                    pause = pause.max(PAUSE_FACTOR * (self.now() - started));
+                if let Ok(totals) = outcome {
+                    let mut wanted = PAUSE_FACTOR * (self.now() - started);
+                    if let Some(max_pause) = thresholds.max_pause(totals.index_updates)
+                        && !mutant!("ended-holds-keep-the-pause")
+                    {
+                        wanted = wanted.min(max_pause);
+                    }
+                    pause = pause.max(wanted);
                 }
                 let delay = if is_done { REPAIR_INTERVAL } else { pause };
                 due = self.now() + delay;

@@ -3,12 +3,17 @@
 //!
 //! See `docs/design/protocol/lock-types.md`, "Repairing long holds".
 
+use std::time::Duration;
+
 use super::index::HoldIndex;
 use crate::quorum::Quorum;
 use crate::quorum::node_incarnation::NodeSet;
 
 /// The fewest changes that end the pause between two repairs.
 const MIN_CHANGES: usize = 1_000;
+
+/// The pause after a busy repair, for each change that the next one waits for.
+const BUSY_PAUSE_PER_CHANGE: Duration = Duration::from_millis(2);
 
 /// The thresholds that follow from the size of the hold index after a proxy's last repair.
 #[doc(hidden)]
@@ -29,6 +34,17 @@ impl RepairThresholds {
         // two members.
         let room = self.index_limit.saturating_sub(kept);
         kept.min(room / 10).max(MIN_CHANGES)
+    }
+
+    /// Returns the longest pause after a repair that found `ended_holds`, or `None` if there is no
+    /// limit.
+    pub fn max_pause(self, ended_holds: usize) -> Option<Duration> {
+        // Many proxies can reach the threshold together, although none does alone.
+        let changes = self.changes();
+        let is_busy = ended_holds >= changes;
+        // One proxy's holds also make a repair busy. A fixed pause would then read a large index
+        // twice for each threshold.
+        is_busy.then(|| BUSY_PAUSE_PER_CHANGE * u32::try_from(changes).unwrap_or(u32::MAX))
     }
 
     /// Returns whether a repair prunes `index`. `voters` are the nodes that voted on every page.
@@ -59,6 +75,20 @@ mod tests {
         ] {
             let thresholds = RepairThresholds { index_limit: 100_000, kept };
             assert_eq!(thresholds.changes(), changes, "after keeping {kept:?}");
+        }
+    }
+
+    #[test]
+    fn the_pause_after_a_busy_repair_grows_with_the_threshold() {
+        for (kept, ended_holds, seconds) in [
+            (200, 999, None),
+            (200, 1_000, Some(2)),
+            (40_000, 5_999, None),
+            (40_000, 6_000, Some(12)),
+            (99_000, 1_000, Some(2)),
+        ] {
+            let thresholds = RepairThresholds { index_limit: 100_000, kept: Some(kept) };
+            assert_eq!(thresholds.max_pause(ended_holds), seconds.map(Duration::from_secs));
         }
     }
 
