@@ -1,6 +1,6 @@
 # Release files
 #
-# docs/installation.md lists them. `archive` and `test-archive` also run on macOS, with the BSD tools.
+# CONTRIBUTING.md lists them. `archive` and `test-archive` also run on macOS, with the BSD tools.
 
 # target/release belongs to Cargo.
 RELEASE_FILES := target/release-files
