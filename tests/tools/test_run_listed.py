@@ -35,3 +35,10 @@ class RunListed(MachineTest):
 
         for line in ["b::renamed", "a::load"]:
             self.assertIn(f"{line} selects no test", self.run_listed("only", f"b::lock\n{line}\n", status=1))
+
+    def test_other_systems_run_the_listed_tests_that_they_have(self) -> None:
+        self.add_recorder("cargo", f"STATUS=0{CARGO}")
+        self.add_program("uname", "echo Darwin")
+
+        self.run_listed("only", "b::lock\na::load\nb::linux_only\n")
+        self.assertEqual(self.calls()[-1], "cargo test -- b::lock a::load b::linux_only")
