@@ -70,6 +70,8 @@ class Inputs(unittest.TestCase):
             "crates/client/src/lib.rs": ON_SERVERS,
             "clients/go/client.go": {"conformance", "haproxy"},
             "clients/node/index.js": {"conformance", "haproxy", "migration"},
+            "clients/node/README.md": {"migration"},
+            "tests/external/frameworks/node/run": {"migration"},
             "tests/sim/world/new.rs": SIMULATIONS,
             "tests/sim/sweep/mod.rs": {"sweep-leases", "sweep-changes", "sweep-callers", "mutants"},
             "tests/sim/mutants/hints.txt": {"mutants"},

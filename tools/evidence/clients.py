@@ -60,10 +60,13 @@ def _services(output: str) -> list[str]:
     return ["All"]
 
 
+#: The files that `clients/node/check` runs or lints, including the README's first example.
+NODE_CHECK = ("clients/node", "clients/node/README.md", "tests/external/frameworks/node")
+
 CHECKS = (
     target(
         "prove-migration",
-        [*PYTHON_KIT, "clients/node", "clients/python", "tests/clients/clients.mk"],
+        [*PYTHON_KIT, *NODE_CHECK, "clients/python", "tests/clients/clients.mk"],
         _row(
             "migration",
             "redis-py's and RedBeat's tests in [stages](migration.md) `redis`, `both`, `redlockd`",
