@@ -131,7 +131,6 @@ fn change_not_stored() -> ConnectionError {
 }
 
 /// Runs `redlockd reassign`.
-/// Runs `redlockd reassign`.
 pub fn run(args: &ReassignArgs) -> ExitCode {
     let layers = args.layers();
     let config = match ProxyConfig::resolve(&layers) {
