@@ -299,8 +299,10 @@ async fn world_with_standbys(members: usize, standbys: usize) -> TestCluster {
 
     let labels: Vec<Arc<str>> = (0..count).map(|i| format!("n{i}").into()).collect();
     let metrics = Arc::new(Registry::new().unwrap().metrics(&labels, Some(&"f".into())));
+    // The lowest byte is the number of configured nodes.
+    let quorum_bits = Quorum::of(members).unwrap().to_bits() + standbys as u64;
     let settings = CoordinatorSettings {
-        quorum: Quorum::of(members).unwrap(),
+        quorum: Quorum::from_bits(quorum_bits).unwrap(),
         key_prefix: "lock:".to_owned(),
         drift: DriftFactor::DEFAULT,
         longest_line: 100,
