@@ -4,7 +4,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use redlock_proto::{ListNodesResponse, NodeRole, NodeState, NodeStatus, OverviewResponse};
+use redlock_proto::{
+    GroupStatus, ListNodesResponse, NodeRole, NodeState, NodeStatus, OverviewResponse,
+};
 use redlock_types::shared_reasons;
 
 use super::duration::{format_duration, from_proto};
@@ -84,7 +86,7 @@ fn summarize(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> 
         mood: level,
         sentence: headline(overview, nodes),
         wrong: problems.iter().map(ToString::to_string).collect(),
-        step: first_step(overview, &problems),
+        step: first_step(overview, nodes, &problems),
     };
     if let Some(nodes) = nodes {
         summary.add_recent_losses(&nodes.nodes);
@@ -92,7 +94,11 @@ fn summarize(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> 
     summary
 }
 
-fn first_step(overview: &OverviewResponse, problems: &[Problem<'_>]) -> Option<String> {
+fn first_step(
+    overview: &OverviewResponse,
+    nodes: Option<&ListNodesResponse>,
+    problems: &[Problem<'_>],
+) -> Option<String> {
     if is_shutting_down(overview) {
         return Some("Use another proxy: this one is shutting down.".to_owned());
     }
@@ -101,7 +107,25 @@ fn first_step(overview: &OverviewResponse, problems: &[Problem<'_>]) -> Option<S
     let has_enough_nodes = !overview.not_ready.is_empty() && overview.voting >= overview.quorum;
     let mut relevant =
         problems.iter().filter(|it| !has_enough_nodes || it.servers[0].role() == NodeRole::Fence);
-    step(&relevant.next()?.servers)
+    let Problem { servers, addresses, .. } = relevant.next()?;
+
+    let groups = &nodes?.groups;
+    if servers.iter().all(|it| it.state() == NodeState::Down && is_unlisted(it, groups)) {
+        return Some(format!(
+            "Check `nodes.urls`, because the node list in effect does not contain {addresses}. If \
+             the configuration is correct, start Redis there."
+        ));
+    }
+    step(servers)
+}
+
+/// Returns whether the node list in effect is known, and does not contain the lock node `node`.
+fn is_unlisted(node: &NodeStatus, groups: &[GroupStatus]) -> bool {
+    let group = groups.iter().find(|group| group.name == node.group);
+    let Some(settings) = group.and_then(|group| group.settings.as_ref()) else {
+        return false;
+    };
+    !node.name.is_empty() && !settings.nodes.is_empty() && !settings.nodes.contains(&node.name)
 }
 
 impl HealthSummary {
@@ -345,7 +369,7 @@ fn quarantine_step(nodes: &[&NodeStatus], names: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use redlock_proto::GroupStatus;
+    use redlock_proto::StoredSettings;
 
     use super::*;
 
@@ -515,6 +539,22 @@ mod tests {
                 assert!(step(&[&server]).unwrap().starts_with("Check the network to r1:6379"));
             }
         }
+    }
+
+    #[test]
+    fn a_down_server_outside_the_node_list_suggests_a_mistyped_address() {
+        let step = |listed: &[&str]| {
+            let down = NodeStatus { name: "c".into(), ..node(3, NodeState::Down, "refused") };
+            let nodes = listed.iter().map(ToString::to_string).collect();
+            let settings = Some(StoredSettings { nodes, ..StoredSettings::default() });
+            let groups = vec![GroupStatus { settings, ..group("", 2, &[]) }];
+            let list = ListNodesResponse { nodes: vec![down], groups, ..<_>::default() };
+            summarize_health(&overview(&[], 4), Some(&list)).step.unwrap()
+        };
+
+        assert!(step(&["a", "b", "d"]).starts_with("Check `nodes.urls`"));
+        assert!(step(&["a", "b", "c"]).starts_with("Start the Redis server"));
+        assert!(step(&[]).starts_with("Start the Redis server"));
     }
 
     #[test]
