@@ -220,12 +220,15 @@ impl Bootstrap {
     }
 }
 
+/// The remedy for another cluster's counter server. The variable may be a leftover.
+const CHANGE_COUNTER: &str = "change or remove --fencing-url (REDLOCKD_FENCING_URL)";
+
 fn describe_used_counter(UsedCounter { address, quarantine }: &UsedCounter) -> String {
     format!(
         "the nodes are empty, but the counter server {address} has been used, so they were left \
-         unchanged. If another cluster uses that server, leave its keys alone, and choose another \
-         --fencing-url. If these nodes have lost their data, start a proxy: they vote again after \
-         {}. {STARTING_OVER}",
+         unchanged. If another cluster uses that server, leave its keys alone, and \
+         {CHANGE_COUNTER}. If these nodes have lost their data, start a proxy: they vote again \
+         after {}. {STARTING_OVER}",
         format_duration(*quarantine)
     )
 }
@@ -255,7 +258,7 @@ fn describe_doubt(group: &NodeGroup) -> String {
     match group.fence() {
         Some(counter) => format!(
             "{doubt}. If another cluster uses the counter server {}, leave its keys alone, and \
-             choose another --fencing-url",
+             {CHANGE_COUNTER}",
             counter.address
         ),
         None => doubt.to_owned(),

@@ -117,7 +117,7 @@ fn rows(rows: &[ClosedLoopResult]) -> String {
     format!(
         "Closed-loop load: each client repeats an acquire/release cycle\n\n{}\n\
          Spread among the windows, the cycles and the clients\n\n{}\n\
-         CPU time and Redis traffic per cycle\n\n{}",
+         CPU time in us and Redis traffic per cycle (-: not measured)\n\n{}",
         row_table(rows, &OUTCOME_COLUMNS, outcome_cells),
         row_table(rows, &SPREAD_COLUMNS, spread_cells),
         row_table(rows, &COST_COLUMNS, cost_cells),

@@ -46,7 +46,7 @@ pub(crate) async fn run(
         if nodes.is_empty() {
             format!("nothing to end: group {group} needs no further node for a quorum")
         } else {
-            format!("resumed {}; a quorum votes again", nodes.join(", "))
+            format!("resumed {}; a quorum votes again and resyncs any other node", nodes.join(", "))
         }
     })?;
     Ok(ExitCode::DONE)

@@ -249,8 +249,8 @@ fn notes(node: &NodeStatus) -> Vec<String> {
         notes.push(format!("{verb} {} {noun}", node.restarts));
     }
     if node.votes_lost > 0 {
-        let noun = if node.votes_lost == 1 { "vote" } else { "votes" };
-        notes.push(format!("lost {} {noun}", node.votes_lost));
+        let noun = if node.votes_lost == 1 { "reply" } else { "replies" };
+        notes.push(format!("{} {noun} ignored while it could not vote", node.votes_lost));
     }
     notes.extend(loss_history(node));
     notes

@@ -68,7 +68,7 @@ async fn a_used_counter_server_is_refused_only_if_the_bootstrap_cannot_succeed()
     let cluster = Deployment::nodes(3).without_bootstrap();
     let refused = bootstrap(&cluster, &[]);
     assert_eq!(refused.code, 69);
-    assert_contains(&refused.stderr, &[&counter.address(), "another --fencing-url"]);
+    assert_contains(&refused.stderr, &[&counter.address(), "remove --fencing-url"]);
     assert!(!refused.stderr.contains("retrying"), "{}", refused.stderr);
     assert!(is_untouched(&cluster));
 
@@ -100,7 +100,7 @@ async fn a_used_counter_server_does_not_stop_the_bootstrap_of_another_group() {
     command.args(["bootstrap", "--wait", "2m", "--config"]).arg(file.path()).args(PATIENT);
     let output = CommandOutput::from(command.output().unwrap());
     assert_eq!(output.code, 69);
-    assert_contains(&output.stderr, &["group default grants locks", "another --fencing-url"]);
+    assert_contains(&output.stderr, &["group default grants locks", "remove --fencing-url"]);
     assert!(is_untouched(&eu));
 }
 
