@@ -107,16 +107,20 @@ fn first_step(
     let has_enough_nodes = !overview.not_ready.is_empty() && overview.voting >= overview.quorum;
     let mut relevant =
         problems.iter().filter(|it| !has_enough_nodes || it.servers[0].role() == NodeRole::Fence);
-    let Problem { servers, addresses, .. } = relevant.next()?;
+    let servers = &relevant.next()?.servers;
+    let step = step(servers)?;
 
     let groups = &nodes?.groups;
-    if servers.iter().all(|it| it.state() == NodeState::Down && is_unlisted(it, groups)) {
-        return Some(format!(
-            "Check `nodes.urls`, because the node list in effect does not contain {addresses}. If \
-             the configuration is correct, start Redis there."
-        ));
+    let down = servers.iter().filter(|it| it.state() == NodeState::Down);
+    let unlisted = Vec::from_iter(down.filter(|it| is_unlisted(it, groups)).map(|it| &*it.name));
+    if unlisted.is_empty() {
+        return Some(step);
     }
-    step(servers)
+    Some(format!(
+        "Check `nodes.urls` and any `nodes.names`, because the node list in effect does not \
+         contain {}. If they are correct: {step}",
+        unlisted.join(", ")
+    ))
 }
 
 /// Returns whether the node list in effect is known, and does not contain the lock node `node`.
@@ -544,15 +548,23 @@ mod tests {
     #[test]
     fn a_down_server_outside_the_node_list_suggests_a_mistyped_address() {
         let step = |listed: &[&str]| {
-            let down = NodeStatus { name: "c".into(), ..node(3, NodeState::Down, "refused") };
+            let down = |number, name: &str| NodeStatus {
+                name: name.into(),
+                ..node(number, NodeState::Down, "refused")
+            };
             let nodes = listed.iter().map(ToString::to_string).collect();
             let settings = Some(StoredSettings { nodes, ..StoredSettings::default() });
             let groups = vec![GroupStatus { settings, ..group("", 2, &[]) }];
-            let list = ListNodesResponse { nodes: vec![down], groups, ..<_>::default() };
+            let list = ListNodesResponse {
+                nodes: vec![down(2, "b"), down(3, "c")],
+                groups,
+                ..<_>::default()
+            };
             summarize_health(&overview(&[], 4), Some(&list)).step.unwrap()
         };
 
-        assert!(step(&["a", "b", "d"]).starts_with("Check `nodes.urls`"));
+        let mistyped = step(&["a", "b", "d"]);
+        assert!(mistyped.contains("not contain c. If they are correct: Start"), "{mistyped}");
         assert!(step(&["a", "b", "c"]).starts_with("Start the Redis server"));
         assert!(step(&[]).starts_with("Start the Redis server"));
     }
