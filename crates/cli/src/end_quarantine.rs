@@ -46,7 +46,8 @@ pub(crate) async fn run(
         if nodes.is_empty() {
             format!("nothing to end: group {group} needs no further node for a quorum")
         } else {
-            format!("resumed {}; a quorum votes again and resyncs any other node", nodes.join(", "))
+            let nodes = nodes.join(", ");
+            format!("resumed {nodes}; a quorum votes again and resyncs the other nodes, if any")
         }
     })?;
     Ok(ExitCode::DONE)
