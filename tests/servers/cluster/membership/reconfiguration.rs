@@ -62,6 +62,10 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
     let new = start_proxy_for(&cluster, 4).await;
 
     granted(&mut new.client().await, lease_for("early", 5)).await;
+    until("the new node to be a standby", || async {
+        new.nodes().await.nodes[3].standby.then_some(())
+    })
+    .await;
     assert_contains(
         &run(&new, &["nodes"]).stdout,
         &["standby", "node list in effect: n1,n2,n3;", "redlockd nodes set n1,n2,n3,n4"],
