@@ -68,22 +68,22 @@ CHECKS = (
         "prove-migration",
         [*PYTHON_KIT, *NODE_CHECK, "clients/python", "tests/clients/clients.mk"],
         _row(
-            "migration",
+            "prove-migration",
             "redis-py's and RedBeat's tests in [stages](migration.md) `redis`, `both`, `redlockd`",
             _python_migration,
         ),
-        _row("migration", "No overlap of node-redlock workers, unless they skip `both`", _node_migration),
+        _row("prove-migration", "No overlap of node-redlock workers, unless they skip `both`", _node_migration),
     ),
     target(
         "prove-jobs PERIODS=300",
         server_tests("faults/jobs.rs", ACCESS_FIXTURE),
-        _row("jobs", "One run per period across three regions", _jobs),
+        _row("prove-jobs", "One run per period across three regions", _jobs),
     ),
     target(
         "prove-conformance",
         CONFORMANCE_TESTS,
         _row(
-            "conformance",
+            "prove-conformance",
             "The [fault table](../tests/clients/README.md#the-fault-table), for six APIs and `run`",
             _conformance,
         ),
@@ -91,17 +91,17 @@ CHECKS = (
     target(
         "prove-haproxy",
         CONFORMANCE_TESTS,
-        _row("haproxy", "Leases survive a partition and restarts; an outage opens few connections", _haproxy),
+        _row("prove-haproxy", "Leases survive a partition and restarts; an outage opens few connections", _haproxy),
     ),
     target(
         "prove-failover LEASES=1000",
         server_tests("rust_client", *RANDOM_FAULTS),
-        _row("failover", "1,000 leases survive a killed, paused or drained proxy", _failover),
+        _row("prove-failover", "1,000 leases survive a killed, paused or drained proxy", _failover),
     ),
     target(
         "prove-run",
         server_tests("cli/run.rs"),
-        _row("run", "If the proxy pauses, the command ends before the next grant", _run),
+        _row("prove-run", "If the proxy pauses, the command ends before the next grant", _run),
     ),
     target(
         "prove-services",
@@ -114,6 +114,6 @@ CHECKS = (
             "tests/external/parity",
             "tests/external/services",
         ],
-        _row("services", "[Imitations and compatible servers](#imitations-of-managed-services)", _services),
+        _row("prove-services", "[Imitations and compatible servers](#imitations-of-managed-services)", _services),
     ),
 )

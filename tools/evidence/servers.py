@@ -94,7 +94,7 @@ def _upgrade_check() -> Check:
 
     compatibility_tests = server_tests("rust_client/lock_types.rs", "cli/once_per", "cli/run.rs", ACCESS_FIXTURE)
     scenario = "Three proxies with a counter server upgrade and roll back; old ACL rules with each counter"
-    row = _row("upgrade", scenario, _upgrades)
+    row = _row("prove-upgrade", scenario, _upgrades)
     check = target("prove-upgrade", [*ROLLING_TESTS, *compatibility_tests, "tools/cargo-at"], row)
     return replace(check, commands=[f"make prove-upgrade FROM={commit}" for commit in commits.split()])
 
@@ -104,7 +104,7 @@ CHECKS = (
         "prove-replace ROLLS=4",
         ROLLING_TESTS,
         _row(
-            "replace",
+            "prove-replace",
             "Empty servers take running nodes' addresses",
             partial(_rolling, tests=1, events="replacements"),
         ),
@@ -112,36 +112,36 @@ CHECKS = (
     target(
         "prove-rolling",
         ROLLING_TESTS,
-        _row("rolling", "Drained proxies and nodes restart, with each counter", partial(_rolling, tests=2)),
+        _row("prove-rolling", "Drained proxies and nodes restart, with each counter", partial(_rolling, tests=2)),
     ),
     _upgrade_check(),
     target(
         "prove-groups DURATION=10m",
         ROLLING_TESTS,
-        _row("groups", "Prefixes migrate while a node is replaced and a proxy restarts", _groups),
+        _row("prove-groups", "Prefixes migrate while a node is replaced and a proxy restarts", _groups),
     ),
     target(
         "prove-cluster DURATION=10m",
         # The tests apply that page's ACL rules.
         [*TOPOLOGY_TESTS, "docs/operations.md"],
-        _row("cluster", "Redis Cluster fails over and moves slots", _cluster),
+        _row("prove-cluster", "Redis Cluster fails over and moves slots", _cluster),
     ),
     target(
         "prove-restarts RESTARTS=100",
         server_tests("faults/restarts"),
         Row(RESYNC, ["10,000"], partial(_resync, 10_000)),
         Row(RESYNC, ["1,000,000"], partial(_resync, 1_000_000)),
-        _row("restarts", "Three of five nodes lose their data during a lease", _majority),
+        _row("prove-restarts", "Three of five nodes lose their data during a lease", _majority),
     ),
     target(
         "prove-counter",
         server_tests("cluster/membership/counter.rs"),
-        _row("counter", "The counter server is flushed, restored or replaced", _counter),
+        _row("prove-counter", "The counter server is flushed, restored or replaced", _counter),
     ),
     target(
         "prove-tokens",
         server_tests("cluster/node_failures/tokens.rs"),
-        _row("tokens", "Restarts of a durable counter server/of proxies", _tokens),
+        _row("prove-tokens", "Restarts of a durable counter server/of proxies", _tokens),
     ),
     target(
         "soak DURATION=5m",

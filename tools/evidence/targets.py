@@ -29,6 +29,6 @@ def target(arguments: str, uses: Sequence[str], *rows: Row) -> Check:
     return Check(arguments.split()[0].removeprefix("prove-"), [f"make {arguments}"], rows, uses)
 
 
-def described(table: Table, name: str, description: str, parse: Callable[[str], list[str]]) -> Row:
-    """Returns a row that starts with the name of its check."""
-    return Row(table, [f"`{name}`", description], parse)
+def described(table: Table, make_target: str, description: str, parse: Callable[[str], list[str]]) -> Row:
+    """Returns a row that starts with the make target that its check runs."""
+    return Row(table, [f"`make {make_target}`", description], parse)
