@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::full_cache::{evict_a_cache_key, start_caches};
 use super::*;
+use crate::support::clock::FakeWallClock;
 
 const COMMAND: [&str; 2] = ["nodes", "end-quarantine"];
 const RESUMPTIONS: &str = "redlock_node_resumptions_after_use_total";
@@ -148,6 +149,38 @@ async fn the_command_waits_for_a_loading_node_that_empty_nodes_would_outvote() {
     wait_for_quarantine(&proxy, 2).await;
     assert!(end_quarantine(&proxy).await.contains(&"n3".to_owned()));
     assert_not_granted(&proxy, "held").await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+async fn the_command_waits_for_a_node_with_a_stepped_clock_until_it_stops() {
+    for count in [3, 5] {
+        let (quorum, last) = (count / 2 + 1, count - 1);
+        let clock = FakeWallClock::new();
+        let mut nodes = durable_nodes(last);
+        nodes.push(Redis::start_with_env(&[], &[], clock.environment()));
+        let Deployment { mut cluster, proxy } =
+            Deployment::on(nodes).patient().named_nodes().start().await;
+        hold_on_first(count, &cluster, &proxy, "held").await;
+
+        clock.set_offset(200_000_000);
+        wait_for_quarantine(&proxy, last).await;
+        cluster.nodes[..last].iter_mut().for_each(Redis::kill);
+        cluster.nodes[..quorum].iter_mut().for_each(Redis::restart_empty);
+        wait_for_quarantines(&proxy, 0..quorum).await;
+
+        let refused = run(&proxy, &COMMAND);
+        assert_eq!(refused.code, 1, "{}", refused.stderr);
+        let blocker = format!("n{count}: ");
+        assert_contains(&refused.stderr, &["nothing was changed", &blocker, "clock stepped"]);
+        assert_not_granted(&proxy, "held").await;
+
+        cluster.nodes[last].kill();
+        let is_down = async || proxy.node(last).await.state() == proto::NodeState::Down;
+        until("the stop", async || is_down().await.then_some(())).await;
+        assert_eq!(end_quarantine(&proxy).await.len(), quorum);
+        proxy.wait_for_voting(quorum as u32).await;
+    }
 }
 
 #[tokio::test]
