@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd_cluster::node::Operation;
 use redlockd_engine::lease::{HoldMode, LockName, Ttl};
 use redlockd_engine::membership::FencingCounterKind;
 
@@ -59,6 +60,11 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             name: "release on a cut connection",
             size: SIZE,
             script: |stage| boxed(release_on_a_cut_connection(stage)),
+        },
+        ScriptedScenario {
+            name: "handover that cannot be sent",
+            size: SIZE,
+            script: |stage| boxed(handover_that_cannot_be_sent(stage)),
         },
         ScriptedScenario {
             name: "adoption with a shorter TTL",
@@ -204,6 +210,21 @@ async fn release_behind_a_hung_call(stage: ScenarioDriver) {
 
     alice.release(&held).await;
     let _ = bob.await;
+}
+
+/// Fails the call that passes Alice's lock to Bob. Her lease must still end, long before its TTL.
+async fn handover_that_cannot_be_sent(stage: ScenarioDriver) {
+    let Some((alice, held)) = stage.try_acquire("alice", 0, LONG_TTL_MS).await else { return };
+    stage.drop_requests(0, &[0, 1, 2], Some(|op| matches!(op, Operation::HandOver { .. })));
+
+    let bob = Arc::new(Client::new(&stage.world, "bob", 0));
+    let release = async {
+        stage.wait(500).await;
+        alice.release(&held).await;
+    };
+    let (granted, ()) = futures::join!(acquire_and_release(&bob, 0), release);
+
+    stage.require("a grant for the waiter", granted.is_some());
 }
 
 /// Restarts one node of the bare quorum that stores Ann's lease. Until the resync restores the
