@@ -52,6 +52,15 @@ async fn a_release_deletes_the_metadata_unless_it_keeps_the_lock() {
 #[ignore = "slow"]
 async fn a_refusal_starts_the_pruning_of_a_full_index_while_a_node_is_down() {
     let mut cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let add_ended_holds = "local now = redis.call('TIME')[1] * 1000 \
+        for number = 1, 50000 do \
+          local ends, hash = now + 3600000 + number, string.format('%032x', number) \
+          redis.call('ZADD', KEYS[1], ends, 'h' .. hash .. 'lock:' .. number, ends, 'd' .. hash) \
+        end";
+    for node in &cluster.nodes[..2] {
+        node.cli(&["EVAL", add_ended_holds, "1", "ended-holds"]);
+    }
+
     let proxy = cluster.proxy().start().await;
     let mut client = proxy.client().await;
     cluster.nodes[2].kill();
@@ -59,13 +68,12 @@ async fn a_refusal_starts_the_pruning_of_a_full_index_while_a_node_is_down() {
     let held = granted(&mut client, long_hold("held")).await;
     proxy.wait_for_metric("redlock_group_hold_index_entries{group=\"default\"}", 1).await;
 
-    let add_ended_holds = "local now = redis.call('TIME')[1] * 1000 \
-        for number = 1, 50000 do \
-          local ends, hash = now + 3600000 + number, string.format('%032x', number) \
-          redis.call('ZADD', KEYS[1], ends, 'h' .. hash .. 'lock:' .. number, ends, 'd' .. hash) \
-        end";
+    // The pause after a repair grows with its duration, so this must not delay the running one.
+    let replace_index = "local members = redis.call('ZRANGE', KEYS[2], 0, -1, 'WITHSCORES') \
+        for at = 1, #members, 2 do redis.call('ZADD', KEYS[1], members[at + 1], members[at]) end \
+        redis.call('RENAME', KEYS[1], KEYS[2])";
     for node in &cluster.nodes[..2] {
-        node.cli(&["EVAL", add_ended_holds, "1", INDEX]);
+        node.cli(&["EVAL", replace_index, "2", "ended-holds", INDEX]);
     }
 
     until("a new long hold", || async {
