@@ -5,7 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{
-    GroupStatus, ListNodesRequest, ListNodesResponse, NodeRole, NodeStatus, StoredSettings,
+    GroupStatus, ListNodesRequest, ListNodesResponse, NodeRole, NodeState, NodeStatus,
+    StoredSettings,
 };
 use redlock_types::text::format_latency;
 
@@ -217,7 +218,11 @@ fn clock_ms(node: &NodeStatus) -> Option<f64> {
 
 fn rows(node: &NodeStatus) -> String {
     let clock = format_proto_offset(node.clock_offset);
-    let round_trip = from_proto(node.round_trip).map(format_latency).unwrap_or_default();
+    let round_trip = match node.state() {
+        // The last measurement is from before the server stopped responding.
+        NodeState::Down | NodeState::Silent => String::new(),
+        _ => from_proto(node.round_trip).map(format_latency).unwrap_or_default(),
+    };
     let uptime = format_proto_duration(node.uptime);
     let mut text =
         TABLE.row(&[&node.node, state_name(node), &round_trip, &clock, &uptime, &node.version]);
@@ -262,6 +267,19 @@ mod tests {
     use crate::test_support::{assert_json, ms};
 
     #[test]
+    fn only_a_responding_server_has_a_round_trip() {
+        let has_round_trip = |state: NodeState| {
+            let node = NodeStatus { state: state.into(), round_trip: ms(7), ..<_>::default() };
+            rows(&node).contains(&format_latency(Duration::from_millis(7)))
+        };
+
+        assert!(has_round_trip(NodeState::Up));
+        assert!(has_round_trip(NodeState::Quarantined));
+        assert!(!has_round_trip(NodeState::Silent));
+        assert!(!has_round_trip(NodeState::Down));
+    }
+
+    #[test]
     fn node_json_is_stable() {
         assert_json(
             node_json(&NodeStatus::default()),
@@ -272,7 +290,7 @@ mod tests {
         let node = NodeStatus {
             node: "n".into(),
             role: NodeRole::Lock.into(),
-            state: redlock_proto::NodeState::Up.into(),
+            state: NodeState::Up.into(),
             detail: "d".into(),
             version: "7".into(),
             run_id: "r".into(),
