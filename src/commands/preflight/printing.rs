@@ -99,7 +99,7 @@ impl ReportPrinter<'_> {
 
     fn table(&self) -> Vec<String> {
         let mut lines = vec![format!(
-            "{:<6} {:<24} {:<14} {:>10} {:>11} {:<12} {:<12} MARKER",
+            "{:<6} {:<24} {:<14} {:>10} {:>11} {:<12} {:<12} RECORD",
             "ROLE", "NODE", "VERSION", "ROUND TRIP", "CLOCK", "EVICTION", "PERSISTENCE"
         )];
         for probe in self.servers {

@@ -118,6 +118,7 @@ async fn text_output_has_a_table_and_advice() {
         &[
             "ROUND TRIP",
             "PERSISTENCE",
+            "RECORD",
             &format!("unsafe eviction {node}: "),
             "allkeys-lru",
             "noeviction",
