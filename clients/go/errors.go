@@ -19,7 +19,7 @@ var (
 
 // Contended reports that another client still held the lock when the wait ended.
 type Contended struct {
-	// Name is the contended lock. For a multi-key request, it is the name that was unavailable.
+	// Name is the contended lock. For a multi-name request, it is the name that was unavailable.
 	Name string
 	// Owner is the holder's owner label, or empty if it is unknown.
 	Owner string

@@ -17,7 +17,7 @@ type Lease struct {
 	isNested bool
 }
 
-// Name returns the lock name, or the first name of a multi-key lease.
+// Name returns the lock name, or the first name of a multi-name lease.
 func (l *Lease) Name() string { return l.name }
 
 // Token returns the fencing token. It is higher than that of every earlier holder, except holders

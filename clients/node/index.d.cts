@@ -83,7 +83,7 @@ export type AttachOptions = Pick<LockOptions, "ttl" | "notice" | "atMostFor">;
  * exits. Garbage collection never releases it.
  */
 export interface Lease extends AsyncDisposable {
-  /** The lock name, or the first name of a multi-key lease. */
+  /** The lock name, or the first name of a multi-name lease. */
   readonly name: string;
   /**
    * The fencing token. Send it to the protected resource with every access. It is higher than that

@@ -22,7 +22,7 @@ class Contended(Error):
         self, name: str, owner: str = "", retry_after: float = 0.0, *, reason: str = "", hold_left: float | None = None
     ) -> None:
         super().__init__(name, owner, retry_after)
-        #: The contended lock. For a multi-key request, this is the name that was unavailable.
+        #: The contended lock. For a multi-name request, this is the name that was unavailable.
         self.name = name
         #: The holder's owner label, or an empty string if it has none.
         self.owner = owner

@@ -62,7 +62,7 @@ class BaseLease:
 
     @property
     def name(self) -> str:
-        """The lock name, or the first name of a multi-key lease."""
+        """The lock name, or the first name of a multi-name lease."""
         return self._state.name
 
     @property

@@ -1,4 +1,4 @@
-//! Measures wait times for shared locks and multi-key leases under contention, and the Redis cost
+//! Measures wait times for shared locks and multi-name leases under contention, and the Redis cost
 //! of a fully used semaphore.
 
 use std::future::Future;
@@ -96,7 +96,7 @@ async fn measure_waits(bench: &mut ContentionRunner<'_>, client: &LockServiceCli
         }
     }
 
-    let title = "Wait times for shared locks and multi-key leases under contention".to_owned();
+    let title = "Wait times for shared locks and multi-name leases under contention".to_owned();
     bench.report.add(ResultTable { title, head: WAIT_COLUMNS.to_vec(), rows }, []);
 }
 

@@ -5,7 +5,7 @@
 //! - [`proxy_fairness`] measures fairness between proxies.
 //! - [`holder_crash`] and [`release_notification`] measure the delay until the next grant after an
 //!   expiry or a release.
-//! - [`lock_types`] measures shared locks, multi-key leases and semaphores.
+//! - [`lock_types`] measures shared locks, multi-name leases and semaphores.
 //! - [`report`] formats the results.
 
 mod comparison;
@@ -44,7 +44,7 @@ enum ContentionTest {
     /// Measure the delay until the next grant after a release on another proxy, with and without
     /// pub/sub notifications
     Told,
-    /// Measure wait times for shared locks and multi-key leases, and the Redis cost of a semaphore
+    /// Measure wait times for shared locks and multi-name leases, and the Redis cost of a semaphore
     Kinds,
 }
 
