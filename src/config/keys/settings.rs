@@ -226,7 +226,7 @@ settings! {
         parser: Text(parse::timeout),
         default: "500ms",
         help: "Timeout for each call to a node, 1ms to 1m. A request whose quorum needs the node \
-               waits up to 3.5 times as long",
+               waits up to 3.5 times as long. Connecting gets four times as long, and at least 1s",
     }
 
     PROBE_INTERVAL: Duration {
@@ -381,7 +381,8 @@ settings! {
         parser: Text(parse::timeout),
         default: "500ms",
         help: "Timeout for each request to the Redis server that issues fencing tokens, 1ms to 1m. \
-               An acquire waits up to 3.5 times as long",
+               An acquire waits up to 3.5 times as long. Connecting gets four times as long, and \
+               at least 1s",
     }
 
     FENCING_USERNAME: Option<String> {
