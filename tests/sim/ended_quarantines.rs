@@ -87,11 +87,14 @@ struct Log {
     values: BTreeMap<LeaseId, String>,
     commands: Vec<Command>,
     has_failed_over: bool,
+    old_primary_stopped: Option<RunTime>,
 }
 
 /// A command that may have resumed nodes.
 struct Command {
-    sent: RunTime,
+    /// The latest time at which a lock that the command exposes can have been granted. That is when
+    /// the command was sent, unless it has waited for an old primary that still granted locks.
+    last_lost_grant: RunTime,
     answered: RunTime,
     /// The lock values of each node when the command was sent, and when it was answered.
     nodes: Vec<[BTreeSet<String>; 2]>,
@@ -119,12 +122,12 @@ fn excuse_lost_locks(judged: &mut RunResult, log: &Log, nodes: usize) {
             let Some(held) = &mut lease.held else { continue };
             let copies = command.copies(value);
             let is_in_every_quorum = 2 * copies.len() >= nodes;
-            if lease.not_before > command.sent || is_in_every_quorum {
+            if lease.not_before > command.last_lost_grant || is_in_every_quorum {
                 continue;
             }
 
             if copies.iter().all(|node| command.unreachable.has(*node)) {
-                held.until = held.until.min(command.sent);
+                held.until = held.until.min(command.last_lost_grant);
             } else if held.until > command.answered {
                 judged.events.insert(PROTECTED.to_owned());
             }
@@ -296,6 +299,7 @@ impl Run<'_> {
         let old_primary = async {
             world.shared.sleep(FAILOVER_MARGIN - Duration::from_millis(500)).await;
             world.stop_server(0);
+            self.log.borrow_mut().old_primary_stopped = Some(world.shared.now());
             world.repoint_hostname(1, 0);
         };
         let operator = async {
@@ -362,8 +366,9 @@ impl Run<'_> {
         }
 
         let nodes = before.into_iter().zip(self.stored_locks()).map(Into::into).collect();
-        let command = Command { sent, answered: shared.now(), nodes, unreachable };
-        self.log.borrow_mut().commands.push(command);
+        let mut log = self.log.borrow_mut();
+        let last_lost_grant = log.old_primary_stopped.map_or(sent, |stopped| stopped.max(sent));
+        log.commands.push(Command { last_lost_grant, answered: shared.now(), nodes, unreachable });
         result.is_ok()
     }
 

@@ -395,6 +395,13 @@ fn an_ended_quarantine_exposes_only_lost_locks() {
     }
 }
 
+/// The command waits for the failover margin, within which the old primary grants a lock.
+#[test]
+fn a_lock_that_only_the_old_primary_stored_counts_as_lost() {
+    let run = ended_quarantines::random(93_098_453, FencingCounterKind::Quorum, false);
+    assert!(run.violations.is_empty(), "{:?}", run.violations);
+}
+
 /// Seeds 14 and 70 reload a stale file in a partition, and seed 83 beside a wrong DNS answer. Seed
 /// 41 resumes while the fastest clock is unread.
 #[test]
