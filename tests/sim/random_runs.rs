@@ -294,6 +294,15 @@ fn a_session_acquire_may_retry_a_split_vote() {
     assert!(result.violations.is_empty(), "{:#?}", result.violations);
 }
 
+/// A semaphore request retries after its wait, and wins slot 0 from a waiter for the plain lock.
+#[test]
+fn a_grant_after_the_wait_overtakes_no_waiter() {
+    let variant = RunVariant::Faults(Some(SevereFault::ClockAhead));
+    let result = run_one(235_680_136, FencingCounterKind::Quorum, variant);
+
+    assert!(result.violations.is_empty(), "{:#?}", result.violations);
+}
+
 #[test]
 fn every_guarantee_holds_under_baseline_faults() {
     match env_number("SIM_SEED") {

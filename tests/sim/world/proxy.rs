@@ -551,7 +551,10 @@ impl Proxy {
         };
         drop(entered);
 
-        if let (Ok(grant), Some(waits)) = (&outcome, &mut waits) {
+        // An attempt after the end of the wait retries a split vote, outside the queue.
+        if let (Ok(grant), Some(waits)) = (&outcome, &mut waits)
+            && grant.started() < received + want.wait
+        {
             waits.got(slot(&grant.lock_id()));
         }
         drop(waits);
