@@ -281,3 +281,20 @@ async fn the_wake_up_of_a_standby_node_does_not_count_towards_the_quorum() {
     }
     assert!(waiter.is_finished());
 }
+
+/// Only a waiter that has made an attempt may retry after its wait has ended.
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_times_out_leaves_a_missed_release_to_the_head() {
+    let world = listening_world().await;
+    world.nodes[0].hold_for("a", 300_000);
+    let head = world.start(waiting()).await;
+    // The head retries once it has subscribed, and then sleeps until its next poll.
+    sleep(Duration::from_millis(50)).await;
+    world.nodes[0].delete_lock("a");
+
+    let brief = AcquireRequest { wait: Duration::from_millis(10), ..waiting() };
+    let failure = world.acquire(brief).await.err().expect("the second waiter passed the head");
+    assert!(matches!(failure, AcquireError::Contended { .. }), "{failure:?}");
+    assert!(!head.is_finished());
+    assert!(head.await.unwrap().is_ok());
+}
