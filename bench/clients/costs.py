@@ -74,16 +74,15 @@ class Deployment:
         self.costs.clear()
 
     def run_operations(self) -> None:
-        """Measures each operation once."""
+        """Measures each operation once, apart from `Get`."""
         request = next(self._requests)
         lease = self._acquire("acquire", request, attempt=1)
         self._measure("renew", "Renew", {**lease, "ttl": "290s"}, "renewed")
         self._measure("check", "Check", lease, "held")
-        query = {key: request[key] for key in ("name", "slots") if key in request}
-        self._measure("get", "Get", query, "holders" if "slots" in query else "held")
         # A semaphore has no name that is sure to be refused. A subtree competes with all paths below.
-        if "slots" not in query:
-            competitor = {"name": "//orders", **SUBTREE} if query["name"].startswith("//") else query
+        if "slots" not in request:
+            name = request["name"]
+            competitor = {"name": "//orders", **SUBTREE} if name.startswith("//") else {"name": name}
             self._measure("refuse a competitor", "Acquire", competitor, "contended")
         self._measure("release", "Release", lease, "RELEASE_OUTCOME_RELEASED")
 
@@ -93,6 +92,15 @@ class Deployment:
 
         lease = self._acquire("retry an acquire", next(self._requests), attempt=2)
         self._call("LockService/Release", lease)
+
+    def run_get(self) -> None:
+        """Measures `Get` once."""
+        request = next(self._requests)
+        granted = self._call("LockService/Acquire", request)["granted"]
+
+        query = {key: request[key] for key in ("name", "slots") if key in request}
+        self._measure("get", "Get", query, "holders" if "slots" in query else "held")
+        self._call("LockService/Release", {"lockId": granted["lockId"]})
 
     def _acquire(self, operation: str, request: Message, attempt: int) -> Message:
         retry_fields = {"requestId": base64.b64encode(os.urandom(16)).decode(), "attempt": attempt}
@@ -160,6 +168,10 @@ def run_cost_rows(names: list[str]) -> list[Result]:
             for _ in range(WINDOWS * CALLS_PER_WINDOW):
                 few.run_operations()
                 many.run_operations()
+            # A large response slows the next call, so `Get` does not alternate with the other operations.
+            for _ in range(WINDOWS * CALLS_PER_WINDOW):
+                few.run_get()
+                many.run_get()
 
         for operation in few.costs:
             row = _summarize(lock_type, operation, many.costs[operation], few.costs[operation])
