@@ -96,11 +96,12 @@ class Deployment:
     def run_get(self) -> None:
         """Measures `Get` once."""
         request = next(self._requests)
-        granted = self._call("LockService/Acquire", request)["granted"]
+        response = self._call("LockService/Acquire", request)
+        _require_outcome("Acquire", response, "granted")
 
         query = {key: request[key] for key in ("name", "slots") if key in request}
         self._measure("get", "Get", query, "holders" if "slots" in query else "held")
-        self._call("LockService/Release", {"lockId": granted["lockId"]})
+        self._call("LockService/Release", {"lockId": response["granted"]["lockId"]})
 
     def _acquire(self, operation: str, request: Message, attempt: int) -> Message:
         retry_fields = {"requestId": base64.b64encode(os.urandom(16)).decode(), "attempt": attempt}
@@ -113,8 +114,7 @@ class Deployment:
         response = self._call(f"LockService/{method}", request)
         self.costs[operation].append(Cost(*((own_cpu_seconds(pid) - old) * 1e6 for pid, old in zip(pids, before))))
 
-        if outcome not in response and response.get("outcome") != outcome:
-            raise BenchmarkError(f"{method} did not return `{outcome}`, but the fields {', '.join(response)}")
+        _require_outcome(method, response, outcome)
         return response
 
     def _call(self, method: str, request: Message) -> Message:
@@ -125,6 +125,11 @@ class Deployment:
         if response.status != http.HTTPStatus.OK:
             raise BenchmarkError(f"{method} failed: {message.get('message')}")
         return message
+
+
+def _require_outcome(method: str, response: Message, outcome: str) -> None:
+    if outcome not in response and response.get("outcome") != outcome:
+        raise BenchmarkError(f"{method} did not return `{outcome}`, but the fields {', '.join(response)}")
 
 
 @contextlib.contextmanager
