@@ -1,5 +1,5 @@
 apiVersion: v2
 name: redlockd
 description: redlockd proxies in front of an existing Redis
-version: 0.1.8
-appVersion: 0.1.8
+version: 0.1.9
+appVersion: 0.1.9
