@@ -8,6 +8,8 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod clock;
+#[doc(hidden)]
+pub mod dns;
 pub mod owner;
 #[doc(hidden)]
 pub mod shared_reasons;
