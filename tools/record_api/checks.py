@@ -1,5 +1,6 @@
 """Turns each public item into Rust code that compiles only while the item keeps its shape."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
@@ -44,6 +45,11 @@ def _is_checked(printer: Printer, member: Item, exceptions: Exceptions) -> bool:
     return not exceptions.lists(_public_path(printer, member.name), "removed", "changed")
 
 
+def _word(code: str) -> str:
+    """Returns a pattern for `code` that matches no longer name."""
+    return rf"{re.escape(code)}(?!\w)"
+
+
 def _where(predicates: list[str]) -> str:
     return f" where {', '.join(predicates)}" if predicates else ""
 
@@ -63,11 +69,12 @@ def _shape(printer: Printer, name: str, exceptions: Exceptions) -> str:
     if item.kind == "struct":
         arms = [_pattern(printer, item, name, exceptions)]
     else:
-        variants = item.children(item.inner["variants"])
-        variants = [variant for variant in variants if _is_checked(printer, variant, exceptions)]
+        declared = item.children(item.inner["variants"])
+        offered = [one for one in declared if printer.index.is_offered(_word(f"{name}::{one.name}"), one)]
+        variants = [variant for variant in offered if _is_checked(printer, variant, exceptions)]
         arms = [_pattern(printer, variant, f"{name}::{variant.name}", exceptions) for variant in variants]
         is_exhaustive = item.is_exhaustive() and not exceptions.lists(_public_path(printer), "extended")
-        arms += [] if is_exhaustive else ["_ => {}"]
+        arms += [] if is_exhaustive and len(offered) == len(declared) else ["_ => {}"]
     return "" if arms == [f"{name} {{ .. }} => {{}}"] else f"match x {{ {' '.join(arms)} }}"
 
 
@@ -75,10 +82,13 @@ def _pattern(printer: Printer, item: Item, path: str, exceptions: Exceptions) ->
     kind, content = untag(item.inner["kind"])
     if content is None:
         return f"{path} => {{}}" if item.kind == "variant" else f"{path} {{}} => {{}}"
-    fields = item.children(content if kind == "tuple" else content["fields"])
+    declared = item.children(content if kind == "tuple" else content["fields"])
+    binding = rf"{re.escape(path)} \{{[^}}]* "
+    offered = [field for field in declared if printer.index.is_offered(binding + _word(field.name), field)]
     owner = _public_path(printer, item.name) if item.kind == "variant" else _public_path(printer)
-    fields = [field for field in fields if not exceptions.lists(f"{owner}::{field.name}", "removed")]
+    fields = [field for field in offered if not exceptions.lists(f"{owner}::{field.name}", "removed")]
     has_private = None in content if kind == "tuple" else content["has_stripped_fields"]
+    has_private |= len(offered) < len(declared)
     # Braces also match tuples, and unlike parentheses they work through a type alias.
     names = [f"_{field.name}" if kind == "tuple" else field.name for field in fields]
     bindings = [f"{name[1:]}: {name}" if kind == "tuple" else name for name in names]
@@ -144,10 +154,12 @@ def _impls(printer: Printer, impls: list[Item], exceptions: Exceptions) -> Itera
             if not impl.inner["trait"]:
                 for member in impl.children(impl.inner["items"]):
                     path = f"<{type_}>::{member.name}"
-                    if _is_checked(printer, member, exceptions) and printer.index.is_offered(member, path):
+                    if _is_checked(printer, member, exceptions) and printer.index.is_offered(_word(path), member, impl):
                         yield _value(inner, member, path, impl.inner["generics"])
             elif bound := _bound(inner, impl):
                 if exceptions.lists(f"{_public_path(printer)} as {bound}", "removed"):
+                    continue
+                if not printer.index.is_offered(rf"{re.escape(type_)}:.* {_word(bound)}", impl):
                     continue
                 generics = f"[{', '.join(params)}] [{', '.join(predicates)}] " if params else ""
                 bounds[generics, type_].append(bound)
@@ -182,7 +194,7 @@ def _trait(printer: Printer, name: str, exceptions: Exceptions) -> Iterator[str]
     checked = [method for method in methods if _is_checked(printer, method, exceptions)]
     for method in checked:
         scope, path = {"params": [param], "where_predicates": []}, f"This::{method.name}"
-        if printer.index.is_offered(method, path):
+        if printer.index.is_offered(_word(path), method):
             yield _value(replace(printer, self_type="This"), method, path, scope)
     if trait.inner["bounds"]:
         yield f"implements!([This: {name}] [] This: {printer.bounds(trait.inner['bounds'])});"

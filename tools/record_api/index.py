@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
+
+from .record import Record
 
 Json = dict[str, Any]
 # The kind of an item, followed by the path at which it is defined.
@@ -49,17 +50,18 @@ class Item:
         """Returns whether programs may rely on the list of fields or variants being complete."""
         return not self.is_protobuf() and "non_exhaustive" not in self.json["attrs"]
 
-    def is_internal(self) -> bool:
-        """Returns whether the item is `#[doc(hidden)]` in a crate that is not offered to users."""
-        crate_name = self.crate["index"][str(self.crate["root"])]["name"]
-        return crate_name not in PUBLIC_CRATES and {"other": "#[doc(hidden)]"} in self.json["attrs"]
+    def is_hidden(self) -> bool:
+        return {"other": "#[doc(hidden)]"} in self.json["attrs"]
 
 
 class Index:
-    """The public items of a workspace."""
+    """The public items of a workspace.
 
-    def __init__(self, crates: list[Json], record: str) -> None:
-        """Indexes the crates. `record` is the source of the existing API record."""
+    A `#[doc(hidden)]` item is public only so that another crate can use it. It is left out, unless
+    the existing record has it.
+    """
+
+    def __init__(self, crates: list[Json], record: Record) -> None:
         self._record = record
         self.items: dict[Definition, Item] = {}
         self.crate_names: set[str] = {crate["index"][str(crate["root"])]["name"] for crate in crates}
@@ -78,31 +80,37 @@ class Index:
         """Returns the shortest public path of an item."""
         return min(self.paths[key], key=lambda path: (path.count("::"), path))
 
-    def is_offered(self, member: Item, expression: str) -> bool:
-        """Returns whether to record a method or constant, which the record calls `expression`.
+    def is_offered(self, pattern: str, *declarations: Item) -> bool:
+        """Returns whether to record a member of a type or trait, whose check matches `pattern`.
 
-        A hidden member of an internal crate is public only so that another crate can use it. It is
-        skipped, unless the record already has it.
+        `declarations` has the member, and the `impl` that encloses it, if any.
         """
-        return not member.is_internal() or bool(re.search(rf"{re.escape(expression)}\b", self._record))
+        return not any(item.is_hidden() for item in declarations) or self._record.has_statement(pattern)
 
     def _walk(self, module: Item, path: str) -> None:
-        for name, key in self._members(module):
+        for name, key, is_export_hidden in self._members(module):
+            item = self.items.get(key)
+            is_hidden = is_export_hidden or (item is not None and item.is_hidden())
+            if is_hidden and not self._record.has_name(path, name):
+                continue
+
             self.exports[path].add(name)
-            if item := self.items.get(key):
+            if item:
                 self.paths[key].append(f"{path}::{name}")
                 if item.kind == "module":
                     self._walk(item, f"{path}::{name}")
 
-    def _members(self, module: Item) -> Iterator[tuple[str, Definition]]:
+    def _members(self, module: Item) -> Iterator[tuple[str, Definition, bool]]:
+        """Yields each exported name, its definition, and whether a hidden `use` exports it."""
         for item in module.children(module.inner["items"]):
             if item.kind != "use":
-                yield item.name, item.definition()
+                yield item.name, item.definition(), False
             elif item.inner["is_glob"]:
                 # A private module has no path, so its own crate is searched first.
                 id_ = item.inner["id"]
                 is_local = str(id_) in item.crate["index"]
                 source = item.children([id_])[0] if is_local else self.items[item.definition(id_)]
-                yield from self._members(source)
+                for name, key, is_hidden in self._members(source):
+                    yield name, key, is_hidden or item.is_hidden()
             else:
-                yield item.inner["name"], item.definition(item.inner["id"])
+                yield item.inner["name"], item.definition(item.inner["id"]), item.is_hidden()

@@ -39,6 +39,15 @@ class Record:
                 for commit in commits:
                     self.checks_by_commit[commit].update(_parse_line(module, line))
 
+    def has_name(self, module: str, name: str) -> bool:
+        """Returns whether a recorded commit exports `name` from `module`."""
+        return any(Check(module, is_import=True, code=name) in checks for checks in self.checks_by_commit.values())
+
+    def has_statement(self, pattern: str) -> bool:
+        """Returns whether a statement of a recorded commit contains the regular expression."""
+        search = re.compile(pattern).search
+        return any(search(check.code) for checks in self.checks_by_commit.values() for check in checks)
+
     def source(self) -> str:
         """Returns the record as Rust code."""
         sections: dict[str, list[Check]] = defaultdict(list)

@@ -10,7 +10,7 @@ from pathlib import Path
 from . import ROOT
 from .checks import checks
 from .exceptions import Exceptions
-from .index import Index
+from .index import Index, Json
 from .record import Check, Record
 from .syntax import Printer
 
@@ -21,7 +21,7 @@ RECORD = TESTS / "released.rs"
 FORMAT_VERSION = 57
 
 
-def read_api(commit: str) -> Index:
+def read_api(commit: str) -> list[Json]:
     """Runs rustdoc on the libraries of a commit."""
     directory = ROOT / "target/api" / commit
     cargo = ["doc", "--locked", "--workspace", "--lib", "--no-deps"]
@@ -31,7 +31,7 @@ def read_api(commit: str) -> Index:
     versions = {crate["format_version"] for crate in crates}
     if versions != {FORMAT_VERSION}:
         sys.exit(f"rustdoc wrote JSON format {versions}, not {FORMAT_VERSION}; use Rust 1.95 or update {HERE}")
-    return Index(crates, RECORD.read_text())
+    return crates
 
 
 def all_checks(index: Index, exceptions: Exceptions) -> Iterator[Check]:
@@ -56,6 +56,6 @@ def record_rust(commit: str) -> None:
     exceptions = Exceptions(TESTS / f"commit_{commit}.exceptions")
 
     record = Record(RECORD.read_text())
-    record.checks_by_commit[commit] = set(all_checks(read_api(commit), exceptions))
+    record.checks_by_commit[commit] = set(all_checks(Index(read_api(commit), record), exceptions))
     exceptions.require_all_matched()
     RECORD.write_text(record.source())
