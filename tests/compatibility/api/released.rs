@@ -325,7 +325,7 @@ fn redlockd__transport() {
 let _: fn(&redlockd::transport::Stream) -> redlockd::access::Shown = <redlockd::transport::Stream>::shown;
 }
 }
-mod commits_04e3ea4_0d6f4e7_13c0cf9_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d {
+mod commits_04e3ea4_0d6f4e7_13c0cf9_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d_fd2fcf7 {
 use crate::*;
 fn redlockd() {
 { use redlockd::{admin as _, args as _, cli as _, client as _, config as _, coordinator as _, dev as _, engine as _, fenced as _, grpc as _, metrics as _, mutants as _, node as _, proto as _, run as _}; }
@@ -1000,7 +1000,7 @@ fn redlockd__run() {
 { use redlockd::run::{StartError as _, run as _, start as _}; }
 }
 }
-mod commits_04e3ea4_0d6f4e7_13c0cf9_2856f8f_9f123b5_ad4384d_dbe9e5d {
+mod commits_04e3ea4_0d6f4e7_13c0cf9_2856f8f_9f123b5_ad4384d_dbe9e5d_fd2fcf7 {
 use crate::*;
 fn redlock_client() {
 implements!([T: Debug] [] redlock_client::FencedRegister<T>: Debug);
@@ -2859,7 +2859,7 @@ fn redlockd__commands__args() {
 { fn f(x: &redlockd::commands::args::AddedCommand) { match x { redlockd::commands::args::AddedCommand::Hold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Unhold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Limits { 0: _0 } => {} _ => {} } } }
 }
 }
-mod commits_0d6f4e7_13c0cf9_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d {
+mod commits_0d6f4e7_13c0cf9_2856f8f_362faa5_9f123b5_ad4384d_dbe9e5d_fd2fcf7 {
 use crate::*;
 fn redlockd() {
 { use redlockd::{check as _}; }
@@ -3059,6 +3059,12 @@ fn redlockd__node__tls() {
 }
 mod commits_0d6f4e7_13c0cf9_2856f8f_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::Contended) { match x { redlock_proto::Contended { owner, retry_after, place_in_line, expected_wait, name, holders, hold_left, reason, .. } => typed!(owner: String, retry_after: Option<prost_types::Duration>, place_in_line: u32, expected_wait: Option<prost_types::Duration>, name: String, holders: u32, hold_left: Option<prost_types::Duration>, reason: String), } } }
+}
+}
+mod commits_0d6f4e7_13c0cf9_2856f8f_9f123b5_ad4384d_dbe9e5d_fd2fcf7 {
+use crate::*;
 fn redlock_client() {
 implements!(redlock_client::DetachError: Debug + Send + Sync + std::error::Error + std::fmt::Display);
 implements!(redlock_client::Hold: Clone + Debug + Eq + PartialEq + Send + Sync);
@@ -3092,7 +3098,6 @@ implements!(redlock_proto::SetLimitsResponse: Clone + Debug + Default + PartialE
 implements!(redlock_proto::SetNodesRequest: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
 implements!(redlock_proto::SetNodesResponse: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
 implements!(redlock_proto::StoredSettings: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
-{ fn f(x: &redlock_proto::Contended) { match x { redlock_proto::Contended { owner, retry_after, place_in_line, expected_wait, name, holders, hold_left, reason, .. } => typed!(owner: String, retry_after: Option<prost_types::Duration>, place_in_line: u32, expected_wait: Option<prost_types::Duration>, name: String, holders: u32, hold_left: Option<prost_types::Duration>, reason: String), } } }
 { fn f(x: &redlock_proto::GetResponse) { match x { redlock_proto::GetResponse { votes, waiters, line, holders, leases_below, tree, total_waiters, state, .. } => typed!(votes: Vec<redlock_proto::NodeVote>, waiters: u32, line: Vec<redlock_proto::Waiter>, holders: Vec<redlock_proto::Holder>, leases_below: u32, tree: Option<redlock_proto::TreeHolder>, total_waiters: u32, state: Option<redlock_proto::get_response::State>), } } }
 { fn f(x: &redlock_proto::Granted) { match x { redlock_proto::Granted { lock_id, validity, served_for, slot, hold_for, fencing, .. } => typed!(lock_id: String, validity: Option<prost_types::Duration>, served_for: Option<prost_types::Duration>, slot: u32, hold_for: Option<prost_types::Duration>, fencing: Option<redlock_proto::granted::Fencing>), } } }
 { fn f(x: &redlock_proto::GroupStatus) { match x { redlock_proto::GroupStatus { name, quorum, voting, nodes, not_ready, settings, .. } => typed!(name: String, quorum: u32, voting: u32, nodes: u32, not_ready: Vec<String>, settings: Option<redlock_proto::StoredSettings>), } } }
@@ -3995,6 +4000,12 @@ let _: fn(&redlockd::transport::Stream) -> redlockd::access::PeerCredentials = <
 }
 mod commits_0d6f4e7_13c0cf9_2856f8f_9f123b5_dbe9e5d {
 use crate::*;
+fn redlockd__grpc__service() {
+implements!(redlockd::grpc::service::Service: Clone + Send + Sync + redlock_proto::batch_service_server::BatchService + redlock_proto::call_batch_service_server::CallBatchService + redlock_proto::hold_service_server::HoldService + redlock_proto::lock_service_server::LockService<WatchStream = std::pin::Pin<Box<dyn futures::stream::Stream<Item = Result<redlock_proto::WatchResponse, tonic::Status>> + Send>>, SessionStream = futures::stream::MapErr<redlockd::api::session::ResponseStream, fn(redlockd::api::error::ApiError) -> tonic::Status>> + redlock_proto::operator_service_server::OperatorService + redlock_proto::recovery_service_server::RecoveryService + redlock_proto::settings_service_server::SettingsService);
+}
+}
+mod commits_0d6f4e7_13c0cf9_2856f8f_9f123b5_dbe9e5d_fd2fcf7 {
+use crate::*;
 fn redlock_client() {
 { fn f(x: &redlock_client::DetachError) { match x { redlock_client::DetachError::Lost { 0: _0 } => typed!(_0: redlock_client::Lost), redlock_client::DetachError::MinimumHold { 0: _0 } => typed!(_0: redlock_client::Lease), redlock_client::DetachError::Reentered { 0: _0 } => typed!(_0: redlock_client::Lease), _ => {} } } }
 }
@@ -4177,9 +4188,6 @@ let _: fn(redlockd::dev::redis_cluster::RedisCluster) -> redlockd::dev::Cluster 
 { fn f<'this>(a: &'this redlockd::dev::redis_cluster::RedisCluster) -> &'this [redlockd::dev::Server] { <redlockd::dev::redis_cluster::RedisCluster>::members(a) } }
 { use redlockd::dev::redis_cluster::{RedisCluster as _}; }
 }
-fn redlockd__grpc__service() {
-implements!(redlockd::grpc::service::Service: Clone + Send + Sync + redlock_proto::batch_service_server::BatchService + redlock_proto::call_batch_service_server::CallBatchService + redlock_proto::hold_service_server::HoldService + redlock_proto::lock_service_server::LockService<WatchStream = std::pin::Pin<Box<dyn futures::stream::Stream<Item = Result<redlock_proto::WatchResponse, tonic::Status>> + Send>>, SessionStream = futures::stream::MapErr<redlockd::api::session::ResponseStream, fn(redlockd::api::error::ApiError) -> tonic::Status>> + redlock_proto::operator_service_server::OperatorService + redlock_proto::recovery_service_server::RecoveryService + redlock_proto::settings_service_server::SettingsService);
-}
 fn redlockd__proto() {
 { use redlockd::proto::{Call as _, CallBatchRequest as _, CallBatchResponse as _, CallFailed as _, CallResult as _, ChangeHoldRequest as _, ChangeHoldResponse as _, ConfirmStoppedRequest as _, ConfirmStoppedResponse as _, MustQueue as _, UNLIMITED_WAIT as _, call as _, call_batch_service_client as _, call_batch_service_server as _, call_result as _, hold_service_client as _, hold_service_server as _, recovery_service_client as _, recovery_service_server as _}; }
 }
@@ -4269,95 +4277,7 @@ fn redlock_proto() {
 { fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>), } } }
 }
 }
-mod commits_13c0cf9 {
-use crate::*;
-fn redlockd__api__error() {
-// redlockd_engine::membership::settings::operator_changes::SettingsError has no public path
-}
-fn redlockd__engine__membership() {
-let _ = <redlockd::engine::membership::Members>::complete_handoff; // redlockd_engine::membership::node_list::counter_handoff::FencingCounterHandoff has no public path
-let _ = <redlockd::engine::membership::Members>::on_unused_settings; // redlockd_engine::membership::settings::operator_changes::SettingFlags has no public path
-}
-fn redlockd__node() {
-// redlockd_cluster::node::connect::open_error::OpenError has no public path
-// redlockd_cluster::node::operation::Operation has no public path
-}
-}
-mod commits_13c0cf9_2856f8f {
-use crate::*;
-fn redlockd__api__error() {
-// redlockd_cluster::coordinator::acquire::request::AcquireError has no public path
-}
-fn redlockd__coordinator() {
-{ async fn f(a: Arc<redlockd::coordinator::Coordinator>, b: redlockd::coordinator::attempt::AcquireSpec, c: tokio::sync::oneshot::Sender<Result<redlockd::coordinator::attempt::Grant, redlockd::coordinator::attempt::AcquireFailure>>) { <redlockd::coordinator::Coordinator>::acquire_with_reply(a, b, c).await } }
-}
-fn redlockd__coordinator__attempt() {
-// redlockd_cluster::coordinator::acquire::request::AcquireError has no public path
-// redlockd_cluster::coordinator::acquire::request::AcquireRequest has no public path
-}
-fn redlockd__engine__lease() {
-let _ = <redlockd::engine::lease::LockValue>::in_form; // redlockd_engine::lease::identity::LeaseForm has no public path
-}
-fn redlockd__engine__lessons() {
-let _ = <redlockd::engine::lessons::Held>::with_tombstones; // redlockd_engine::lease::tombstone::Tombstones has no public path
-}
-fn redlockd__engine__routes() {
-let _ = <redlockd::engine::routes::Routes>::after; // redlockd_engine::keyspace::routing_table::MigrationTransition has no public path
-let _ = <redlockd::engine::routes::Routes>::start; // redlockd_engine::keyspace::routing_table::MigrationPhase has no public path
-}
-fn redlockd__groups() {
-let _ = <redlockd::groups::Groups>::list_unordered; // redlockd_engine::inspection::listing_progress::ListingPosition has no public path
-}
-fn redlockd__node__address() {
-// redlockd_cluster::node::address::ServerAddress has no public path
-}
-}
-mod commits_13c0cf9_2856f8f_9f123b5 {
-use crate::*;
-fn redlock_client__address() {
-let _: fn(&redlock_client::address::Proxy) -> Option<tonic::metadata::AsciiMetadataValue> = <redlock_client::address::Proxy>::token;
-}
-fn redlock_client__text() {
-let _: fn(&str) -> std::borrow::Cow<'_, str> = redlock_client::text::shell_quote;
-{ use redlock_client::text::{shell_quote as _}; }
-}
-fn redlock_proto() {
-implements!(redlock_proto::RevokedHolder: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
-{ fn f(x: &redlock_proto::CallFailed) { match x { redlock_proto::CallFailed { code, message, retry_after, field, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, field: String, reason: String), } } }
-{ fn f(x: &redlock_proto::NodeStatus) { match x { redlock_proto::NodeStatus { node, role, state, detail, version, run_id, uptime, round_trip, queued, restarts, in_flight, quarantine_left, clock_offset, clock_drift_ratio, votes_lost, group, primary, name, standby, recovering, evicted_ago, resumed_ago, .. } => typed!(node: String, role: i32, state: i32, detail: String, version: String, run_id: String, uptime: Option<prost_types::Duration>, round_trip: Option<prost_types::Duration>, queued: u32, restarts: u64, in_flight: u32, quarantine_left: Option<prost_types::Duration>, clock_offset: Option<prost_types::Duration>, clock_drift_ratio: Option<f64>, votes_lost: u64, group: String, primary: String, name: String, standby: bool, recovering: bool, evicted_ago: Option<prost_types::Duration>, resumed_ago: Option<prost_types::Duration>), } } }
-{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, oldest_holds, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>, oldest_holds: Vec<redlock_proto::HeldLock>), } } }
-{ fn f(x: &redlock_proto::RenewFailed) { match x { redlock_proto::RenewFailed { code, message, retry_after, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
-{ fn f(x: &redlock_proto::RevokeResponse) { match x { redlock_proto::RevokeResponse { others, outcome, .. } => typed!(others: Vec<redlock_proto::RevokedHolder>, outcome: Option<redlock_proto::revoke_response::Outcome>), } } }
-{ fn f(x: &redlock_proto::RevokedHolder) { match x { redlock_proto::RevokedHolder { owner, lease, .. } => typed!(owner: String, lease: String), } } }
-{ fn f(x: &redlock_proto::SessionFailed) { match x { redlock_proto::SessionFailed { request, code, message, retry_after, reason, .. } => typed!(request: u64, code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
-{ fn f(x: &redlock_proto::WhoAmIResponse) { match x { redlock_proto::WhoAmIResponse { identity, unknown, lock, see, operate, force, max_hold, .. } => typed!(identity: String, unknown: String, lock: Vec<String>, see: Vec<String>, operate: bool, force: Vec<String>, max_hold: Option<prost_types::Duration>), } } }
-{ use redlock_proto::{RevokedHolder as _}; }
-}
-fn redlockd__client__text() {
-{ use redlockd::client::text::{shell_quote as _}; }
-}
-fn redlockd__config() {
-implements!(redlockd::config::ProxyConfig: Clone + Send + Sync + std::ops::Deref<Target = redlockd::config::Config> + std::ops::DerefMut);
-let _: fn(&redlockd::config::Layers) -> Result<redlockd::config::ProxyConfig, Vec<redlockd::config::ConfigError>> = <redlockd::config::ProxyConfig>::resolve;
-{ use redlockd::config::{ProxyConfig as _}; }
-}
-fn redlockd__proto() {
-{ use redlockd::proto::{RevokedHolder as _}; }
-}
-fn redlockd__proxy() {
-let _: fn(&redlockd::config::ProxyConfig, &redlockd::metrics::Registry, &mut tokio::task::JoinSet<()>) -> Result<Arc<redlockd::groups::Groups>, redlockd::proxy::StartError> = redlockd::proxy::start_configured;
-{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::run_configured(a, b, c, d).await } }
-{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken, e: Arc<tokio::sync::Notify>, f: tokio::sync::oneshot::Sender<()>) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::serve_configured(a, b, c, d, e, f).await } }
-{ use redlockd::proxy::{run_configured as _, serve_configured as _, start_configured as _}; }
-}
-fn redlockd__run() {
-{ use redlockd::run::{run_configured as _, serve_configured as _, start_configured as _}; }
-}
-fn redlockd__text() {
-{ use redlockd::text::{shell_quote as _}; }
-}
-}
-mod commits_13c0cf9_2856f8f_9f123b5_dbe9e5d {
+mod commits_13c0cf9_2856f8f_9f123b5_dbe9e5d_fd2fcf7 {
 use crate::*;
 fn redlock_client__text() {
 let _: fn(Duration) -> String = redlock_client::text::format_duration;
@@ -4410,6 +4330,94 @@ let _: fn(f64, bool) -> redlockd::telemetry::otlp::SamplingRule = <redlockd::tel
 }
 fn redlockd__text() {
 { use redlockd::text::{format_duration as _}; }
+}
+}
+mod commits_13c0cf9_2856f8f_9f123b5_fd2fcf7 {
+use crate::*;
+fn redlock_client__address() {
+let _: fn(&redlock_client::address::Proxy) -> Option<tonic::metadata::AsciiMetadataValue> = <redlock_client::address::Proxy>::token;
+}
+fn redlock_client__text() {
+let _: fn(&str) -> std::borrow::Cow<'_, str> = redlock_client::text::shell_quote;
+{ use redlock_client::text::{shell_quote as _}; }
+}
+fn redlock_proto() {
+implements!(redlock_proto::RevokedHolder: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
+{ fn f(x: &redlock_proto::CallFailed) { match x { redlock_proto::CallFailed { code, message, retry_after, field, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, field: String, reason: String), } } }
+{ fn f(x: &redlock_proto::NodeStatus) { match x { redlock_proto::NodeStatus { node, role, state, detail, version, run_id, uptime, round_trip, queued, restarts, in_flight, quarantine_left, clock_offset, clock_drift_ratio, votes_lost, group, primary, name, standby, recovering, evicted_ago, resumed_ago, .. } => typed!(node: String, role: i32, state: i32, detail: String, version: String, run_id: String, uptime: Option<prost_types::Duration>, round_trip: Option<prost_types::Duration>, queued: u32, restarts: u64, in_flight: u32, quarantine_left: Option<prost_types::Duration>, clock_offset: Option<prost_types::Duration>, clock_drift_ratio: Option<f64>, votes_lost: u64, group: String, primary: String, name: String, standby: bool, recovering: bool, evicted_ago: Option<prost_types::Duration>, resumed_ago: Option<prost_types::Duration>), } } }
+{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, oldest_holds, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>, oldest_holds: Vec<redlock_proto::HeldLock>), } } }
+{ fn f(x: &redlock_proto::RenewFailed) { match x { redlock_proto::RenewFailed { code, message, retry_after, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
+{ fn f(x: &redlock_proto::RevokeResponse) { match x { redlock_proto::RevokeResponse { others, outcome, .. } => typed!(others: Vec<redlock_proto::RevokedHolder>, outcome: Option<redlock_proto::revoke_response::Outcome>), } } }
+{ fn f(x: &redlock_proto::RevokedHolder) { match x { redlock_proto::RevokedHolder { owner, lease, .. } => typed!(owner: String, lease: String), } } }
+{ fn f(x: &redlock_proto::SessionFailed) { match x { redlock_proto::SessionFailed { request, code, message, retry_after, reason, .. } => typed!(request: u64, code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
+{ fn f(x: &redlock_proto::WhoAmIResponse) { match x { redlock_proto::WhoAmIResponse { identity, unknown, lock, see, operate, force, max_hold, .. } => typed!(identity: String, unknown: String, lock: Vec<String>, see: Vec<String>, operate: bool, force: Vec<String>, max_hold: Option<prost_types::Duration>), } } }
+{ use redlock_proto::{RevokedHolder as _}; }
+}
+fn redlockd__client__text() {
+{ use redlockd::client::text::{shell_quote as _}; }
+}
+fn redlockd__config() {
+implements!(redlockd::config::ProxyConfig: Clone + Send + Sync + std::ops::Deref<Target = redlockd::config::Config> + std::ops::DerefMut);
+let _: fn(&redlockd::config::Layers) -> Result<redlockd::config::ProxyConfig, Vec<redlockd::config::ConfigError>> = <redlockd::config::ProxyConfig>::resolve;
+{ use redlockd::config::{ProxyConfig as _}; }
+}
+fn redlockd__proto() {
+{ use redlockd::proto::{RevokedHolder as _}; }
+}
+fn redlockd__proxy() {
+let _: fn(&redlockd::config::ProxyConfig, &redlockd::metrics::Registry, &mut tokio::task::JoinSet<()>) -> Result<Arc<redlockd::groups::Groups>, redlockd::proxy::StartError> = redlockd::proxy::start_configured;
+{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::run_configured(a, b, c, d).await } }
+{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken, e: Arc<tokio::sync::Notify>, f: tokio::sync::oneshot::Sender<()>) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::serve_configured(a, b, c, d, e, f).await } }
+{ use redlockd::proxy::{run_configured as _, serve_configured as _, start_configured as _}; }
+}
+fn redlockd__run() {
+{ use redlockd::run::{run_configured as _, serve_configured as _, start_configured as _}; }
+}
+fn redlockd__text() {
+{ use redlockd::text::{shell_quote as _}; }
+}
+}
+mod commits_13c0cf9_2856f8f_fd2fcf7 {
+use crate::*;
+fn redlockd__api__error() {
+// redlockd_cluster::coordinator::acquire::request::AcquireError has no public path
+}
+fn redlockd__coordinator() {
+{ async fn f(a: Arc<redlockd::coordinator::Coordinator>, b: redlockd::coordinator::attempt::AcquireSpec, c: tokio::sync::oneshot::Sender<Result<redlockd::coordinator::attempt::Grant, redlockd::coordinator::attempt::AcquireFailure>>) { <redlockd::coordinator::Coordinator>::acquire_with_reply(a, b, c).await } }
+}
+fn redlockd__coordinator__attempt() {
+// redlockd_cluster::coordinator::acquire::request::AcquireError has no public path
+// redlockd_cluster::coordinator::acquire::request::AcquireRequest has no public path
+}
+fn redlockd__engine__lease() {
+let _ = <redlockd::engine::lease::LockValue>::in_form; // redlockd_engine::lease::identity::LeaseForm has no public path
+}
+fn redlockd__engine__lessons() {
+let _ = <redlockd::engine::lessons::Held>::with_tombstones; // redlockd_engine::lease::tombstone::Tombstones has no public path
+}
+fn redlockd__engine__routes() {
+let _ = <redlockd::engine::routes::Routes>::after; // redlockd_engine::keyspace::routing_table::MigrationTransition has no public path
+let _ = <redlockd::engine::routes::Routes>::start; // redlockd_engine::keyspace::routing_table::MigrationPhase has no public path
+}
+fn redlockd__groups() {
+let _ = <redlockd::groups::Groups>::list_unordered; // redlockd_engine::inspection::listing_progress::ListingPosition has no public path
+}
+fn redlockd__node__address() {
+// redlockd_cluster::node::address::ServerAddress has no public path
+}
+}
+mod commits_13c0cf9_fd2fcf7 {
+use crate::*;
+fn redlockd__api__error() {
+// redlockd_engine::membership::settings::operator_changes::SettingsError has no public path
+}
+fn redlockd__engine__membership() {
+let _ = <redlockd::engine::membership::Members>::complete_handoff; // redlockd_engine::membership::node_list::counter_handoff::FencingCounterHandoff has no public path
+let _ = <redlockd::engine::membership::Members>::on_unused_settings; // redlockd_engine::membership::settings::operator_changes::SettingFlags has no public path
+}
+fn redlockd__node() {
+// redlockd_cluster::node::connect::open_error::OpenError has no public path
+// redlockd_cluster::node::operation::Operation has no public path
 }
 }
 mod commits_2856f8f {
@@ -5080,5 +5088,68 @@ mod commits_dbe9e5d {
 use crate::*;
 fn redlock_proto() {
 { fn f(x: &redlock_proto::NodeStatus) { match x { redlock_proto::NodeStatus { node, role, state, detail, version, run_id, uptime, round_trip, queued, restarts, in_flight, quarantine_left, clock_offset, clock_drift_ratio, votes_lost, group, primary, name, standby, recovering, .. } => typed!(node: String, role: i32, state: i32, detail: String, version: String, run_id: String, uptime: Option<prost_types::Duration>, round_trip: Option<prost_types::Duration>, queued: u32, restarts: u64, in_flight: u32, quarantine_left: Option<prost_types::Duration>, clock_offset: Option<prost_types::Duration>, clock_drift_ratio: Option<f64>, votes_lost: u64, group: String, primary: String, name: String, standby: bool, recovering: bool), } } }
+}
+}
+mod commits_fd2fcf7 {
+use crate::*;
+fn redlock_proto() {
+implements!(redlock_proto::EndQuarantineRequest: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
+implements!(redlock_proto::EndQuarantineResponse: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
+{ fn f(x: &redlock_proto::Contended) { match x { redlock_proto::Contended { owner, retry_after, place_in_line, expected_wait, name, holders, hold_left, reason, held_by_same_request, .. } => typed!(owner: String, retry_after: Option<prost_types::Duration>, place_in_line: u32, expected_wait: Option<prost_types::Duration>, name: String, holders: u32, hold_left: Option<prost_types::Duration>, reason: String, held_by_same_request: bool), } } }
+{ fn f(x: &redlock_proto::EndQuarantineRequest) { match x { redlock_proto::EndQuarantineRequest { group, reason, .. } => typed!(group: String, reason: String), } } }
+{ fn f(x: &redlock_proto::EndQuarantineResponse) { match x { redlock_proto::EndQuarantineResponse { resumed_nodes, .. } => typed!(resumed_nodes: Vec<String>), } } }
+{ use redlock_proto::{EndQuarantineRequest as _, EndQuarantineResponse as _, quarantine_service_client as _, quarantine_service_server as _}; }
+}
+fn redlock_proto__quarantine_service_client() {
+implements!([T: Clone] [] redlock_proto::quarantine_service_client::QuarantineServiceClient<T>: Clone);
+implements!([T: Debug] [] redlock_proto::quarantine_service_client::QuarantineServiceClient<T>: Debug);
+implements!([T] [T: Send] redlock_proto::quarantine_service_client::QuarantineServiceClient<T>: Send);
+implements!([T] [T: Sync] redlock_proto::quarantine_service_client::QuarantineServiceClient<T>: Sync);
+{ async fn f<D>(a: D) -> Result<redlock_proto::quarantine_service_client::QuarantineServiceClient<tonic::transport::Channel>, tonic::transport::Error> where D: std::convert::TryInto<tonic::transport::Endpoint>, D::Error: Into<tonic::codegen::StdError> { <redlock_proto::quarantine_service_client::QuarantineServiceClient<tonic::transport::Channel>>::connect(a).await } }
+{ async fn f<T>(a: &mut redlock_proto::quarantine_service_client::QuarantineServiceClient<T>, b: impl tonic::IntoRequest<redlock_proto::EndQuarantineRequest>) -> Result<tonic::Response<redlock_proto::EndQuarantineResponse>, tonic::Status> where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + Send + 'static, <T::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError> + Send { <redlock_proto::quarantine_service_client::QuarantineServiceClient<T>>::end_quarantine(a, b).await } }
+{ fn f<T, F>(a: T, b: F) -> redlock_proto::quarantine_service_client::QuarantineServiceClient<tonic::service::interceptor::InterceptedService<T, F>> where T: tonic::client::GrpcService<tonic::body::Body>, <T as tonic::client::GrpcService<tonic::body::Body>>::Error: Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + Send + 'static, <T::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError> + Send, F: tonic::service::interceptor::Interceptor, T::ResponseBody: Default, T: tower::Service<http::Request<tonic::body::Body>, Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>>, <T as tower::Service<http::Request<tonic::body::Body>>>::Error: Into<tonic::codegen::StdError> + Send + Sync { <redlock_proto::quarantine_service_client::QuarantineServiceClient<T>>::with_interceptor(a, b) } }
+{ fn f<T>(a: T) -> redlock_proto::quarantine_service_client::QuarantineServiceClient<T> where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + Send + 'static, <T::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError> + Send { <redlock_proto::quarantine_service_client::QuarantineServiceClient<T>>::new(a) } }
+{ fn f<T>(a: T, b: http::Uri) -> redlock_proto::quarantine_service_client::QuarantineServiceClient<T> where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + Send + 'static, <T::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError> + Send { <redlock_proto::quarantine_service_client::QuarantineServiceClient<T>>::with_origin(a, b) } }
+{ fn f<T>(a: redlock_proto::quarantine_service_client::QuarantineServiceClient<T>, b: tonic::codec::CompressionEncoding) -> redlock_proto::quarantine_service_client::QuarantineServiceClient<T> where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + Send + 'static, <T::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError> + Send { <redlock_proto::quarantine_service_client::QuarantineServiceClient<T>>::accept_compressed(a, b) } }
+{ fn f<T>(a: redlock_proto::quarantine_service_client::QuarantineServiceClient<T>, b: tonic::codec::CompressionEncoding) -> redlock_proto::quarantine_service_client::QuarantineServiceClient<T> where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + Send + 'static, <T::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError> + Send { <redlock_proto::quarantine_service_client::QuarantineServiceClient<T>>::send_compressed(a, b) } }
+{ fn f<T>(a: redlock_proto::quarantine_service_client::QuarantineServiceClient<T>, b: usize) -> redlock_proto::quarantine_service_client::QuarantineServiceClient<T> where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + Send + 'static, <T::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError> + Send { <redlock_proto::quarantine_service_client::QuarantineServiceClient<T>>::max_decoding_message_size(a, b) } }
+{ fn f<T>(a: redlock_proto::quarantine_service_client::QuarantineServiceClient<T>, b: usize) -> redlock_proto::quarantine_service_client::QuarantineServiceClient<T> where T: tonic::client::GrpcService<tonic::body::Body>, T::Error: Into<tonic::codegen::StdError>, T::ResponseBody: http_body::Body<Data = bytes::Bytes> + Send + 'static, <T::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError> + Send { <redlock_proto::quarantine_service_client::QuarantineServiceClient<T>>::max_encoding_message_size(a, b) } }
+{ use redlock_proto::quarantine_service_client::{QuarantineServiceClient as _}; }
+}
+fn redlock_proto__quarantine_service_server() {
+implements!([T, B] [T: redlock_proto::quarantine_service_server::QuarantineService, B: http_body::Body + Send + 'static, B::Error: Into<tonic::codegen::StdError> + Send + 'static] redlock_proto::quarantine_service_server::QuarantineServiceServer<T>: tower::Service<http::Request<B>, Response = http::Response<tonic::body::Body>, Error = std::convert::Infallible, Future = std::pin::Pin<Box<dyn std::future::Future<Output = Result<<redlock_proto::quarantine_service_server::QuarantineServiceServer<T> as tower::Service<http::Request<B>>>::Response, <redlock_proto::quarantine_service_server::QuarantineServiceServer<T> as tower::Service<http::Request<B>>>::Error>> + Send>>>);
+implements!([T: Debug] [] redlock_proto::quarantine_service_server::QuarantineServiceServer<T>: Debug);
+implements!([T] [T: Sync + Send] redlock_proto::quarantine_service_server::QuarantineServiceServer<T>: Send + Sync);
+implements!([T] [] redlock_proto::quarantine_service_server::QuarantineServiceServer<T>: Clone + tonic::server::NamedService);
+implements!([This: redlock_proto::quarantine_service_server::QuarantineService] [] This: Send + Sync + 'static);
+let _: &&str = &redlock_proto::quarantine_service_server::SERVICE_NAME;
+{ fn f<'life0, 'async_trait, This: redlock_proto::quarantine_service_server::QuarantineService>(a: &'life0 This, b: tonic::Request<redlock_proto::EndQuarantineRequest>) -> std::pin::Pin<Box<dyn std::future::Future<Output = Result<tonic::Response<redlock_proto::EndQuarantineResponse>, tonic::Status>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait { This::end_quarantine(a, b) } }
+{ fn f<T, F>(a: T, b: F) -> tonic::service::interceptor::InterceptedService<redlock_proto::quarantine_service_server::QuarantineServiceServer<T>, F> where F: tonic::service::interceptor::Interceptor { <redlock_proto::quarantine_service_server::QuarantineServiceServer<T>>::with_interceptor(a, b) } }
+{ fn f<T>(a: Arc<T>) -> redlock_proto::quarantine_service_server::QuarantineServiceServer<T> { <redlock_proto::quarantine_service_server::QuarantineServiceServer<T>>::from_arc(a) } }
+{ fn f<T>(a: T) -> redlock_proto::quarantine_service_server::QuarantineServiceServer<T> { <redlock_proto::quarantine_service_server::QuarantineServiceServer<T>>::new(a) } }
+{ fn f<T>(a: redlock_proto::quarantine_service_server::QuarantineServiceServer<T>, b: tonic::codec::CompressionEncoding) -> redlock_proto::quarantine_service_server::QuarantineServiceServer<T> { <redlock_proto::quarantine_service_server::QuarantineServiceServer<T>>::accept_compressed(a, b) } }
+{ fn f<T>(a: redlock_proto::quarantine_service_server::QuarantineServiceServer<T>, b: tonic::codec::CompressionEncoding) -> redlock_proto::quarantine_service_server::QuarantineServiceServer<T> { <redlock_proto::quarantine_service_server::QuarantineServiceServer<T>>::send_compressed(a, b) } }
+{ fn f<T>(a: redlock_proto::quarantine_service_server::QuarantineServiceServer<T>, b: usize) -> redlock_proto::quarantine_service_server::QuarantineServiceServer<T> { <redlock_proto::quarantine_service_server::QuarantineServiceServer<T>>::max_decoding_message_size(a, b) } }
+{ fn f<T>(a: redlock_proto::quarantine_service_server::QuarantineServiceServer<T>, b: usize) -> redlock_proto::quarantine_service_server::QuarantineServiceServer<T> { <redlock_proto::quarantine_service_server::QuarantineServiceServer<T>>::max_encoding_message_size(a, b) } }
+{ use redlock_proto::quarantine_service_server::{QuarantineService as _, QuarantineServiceServer as _, SERVICE_NAME as _}; }
+}
+fn redlockd__commands() {
+{ use redlockd::commands::{reassign as _}; }
+}
+fn redlockd__commands__reassign() {
+let _: fn(&redlockd::commands::args::ReassignArgs) -> std::process::ExitCode = redlockd::commands::reassign::run;
+{ use redlockd::commands::reassign::{run as _}; }
+}
+fn redlockd__grpc__service() {
+implements!(redlockd::grpc::service::Service: Clone + Send + Sync + redlock_proto::batch_service_server::BatchService + redlock_proto::call_batch_service_server::CallBatchService + redlock_proto::hold_service_server::HoldService + redlock_proto::lock_service_server::LockService<WatchStream = std::pin::Pin<Box<dyn futures::stream::Stream<Item = Result<redlock_proto::WatchResponse, tonic::Status>> + Send>>, SessionStream = futures::stream::MapErr<redlockd::api::session::ResponseStream, fn(redlockd::api::error::ApiError) -> tonic::Status>> + redlock_proto::operator_service_server::OperatorService + redlock_proto::quarantine_service_server::QuarantineService + redlock_proto::recovery_service_server::RecoveryService + redlock_proto::settings_service_server::SettingsService);
+}
+fn redlockd__proto() {
+{ use redlockd::proto::{EndQuarantineRequest as _, EndQuarantineResponse as _, quarantine_service_client as _, quarantine_service_server as _}; }
+}
+fn redlockd__proto__quarantine_service_client() {
+{ use redlockd::proto::quarantine_service_client::{QuarantineServiceClient as _}; }
+}
+fn redlockd__proto__quarantine_service_server() {
+{ use redlockd::proto::quarantine_service_server::{QuarantineService as _, QuarantineServiceServer as _, SERVICE_NAME as _}; }
 }
 }
