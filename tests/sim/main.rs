@@ -31,6 +31,7 @@ mod jobs;
 mod late_replies;
 mod late_tombstones;
 mod leases;
+mod long_jobs;
 mod maintenance;
 mod membership;
 mod migration;

@@ -21,7 +21,8 @@ use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
 use crate::{
     client_responses, counters, distant, fairness, hold_pruning, holds, jobs, late_replies,
-    late_tombstones, leases, membership, migration, migration_faults, reconfiguration, repairs,
+    late_tombstones, leases, long_jobs, membership, migration, migration_faults, reconfiguration,
+    repairs,
 };
 
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
@@ -55,8 +56,8 @@ pub struct ScriptedScenario {
 impl ScriptedScenario {
     /// Runs the scenario and returns its first violation.
     ///
-    /// With a long node timeout, only exclusion, tokens, recovery and session events are checked,
-    /// because proxies then wait for nodes that are late or gone.
+    /// With a long node timeout, only exclusion, tokens, recovery, session events and the starvation
+    /// of writers are checked, because proxies then wait for nodes that are late or gone.
     pub fn violation(&self, seed: u64, verbose: bool) -> Option<Violation> {
         let judged = simulate(seed, self.size, Assumptions::Guarded, verbose, |world| async move {
             let stage = ScenarioDriver { world };
@@ -68,7 +69,8 @@ impl ScriptedScenario {
 
         let has_long_timeout = self.size.node_timeout >= Duration::from_secs(1);
         let counts = |violation: &Violation| {
-            ["exclusion", "tokens", "recovery", "words"].contains(&violation.invariant)
+            ["exclusion", "tokens", "recovery", "words", "writer starvation"]
+                .contains(&violation.invariant)
         };
         judged.violations.into_iter().find(|violation| !has_long_timeout || counts(violation))
     }
@@ -92,6 +94,7 @@ pub fn all() -> Vec<ScriptedScenario> {
         distant::scenarios(),
         fairness::scenarios(),
         jobs::scenarios(),
+        long_jobs::scenarios(),
         late_tombstones::scenarios(),
         repairs::scenarios(),
         late_replies::scenarios(),

@@ -14,6 +14,7 @@ mod recovery;
 mod released_api;
 mod sessions;
 mod split_votes;
+mod split_waits;
 mod subscriptions;
 
 use std::mem::{Discriminant, discriminant};

@@ -7,7 +7,7 @@ use super::*;
 
 const CEILING: &str = "redlockd:fence:ceiling";
 
-fn multi_key_spec(names: &[&str]) -> AcquireRequest {
+pub(super) fn multi_key_spec(names: &[&str]) -> AcquireRequest {
     let names: Vec<LockName> = names.iter().map(|name| LockName::new(name).unwrap()).collect();
     let keys = multi_key::required_keys(&names, HoldMode::Alone, 1, false);
     AcquireRequest { name: names[0].clone(), keys: Some(keys.into()), ..waiting() }

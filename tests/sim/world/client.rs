@@ -44,6 +44,10 @@ const MIN_GRANTS: usize = 15;
 /// The time at which an extended run stops anyway, because crashed clients may hold all locks.
 const MAX_WORKLOAD_TIME: Duration = Duration::from_secs(60);
 
+/// The longest wait of one request in a random run. It is shorter than the real clients' 10 s,
+/// because the waits are.
+const REQUEST_LENGTH: Duration = Duration::from_secs(1);
+
 /// A granted lease as its client tracks it.
 #[derive(Clone, Debug)]
 pub struct HeldLease {
@@ -478,13 +482,13 @@ impl Client {
             let request = want.request.as_mut();
             match request {
                 // Some clients wrongly fail to increase the attempt number.
-                Some((_, number)) if !shared.one_in(4) => *number = attempt,
+                Some((_, number)) if attempt > 1 && !shared.one_in(4) => *number += 1,
                 Some(_) => {}
                 None if attempt > 1 => return None,
                 None => {}
             }
 
-            match self.acquire(proxy, &want, timeout, None).await {
+            match self.acquire_with_split_wait(proxy, &mut want, REQUEST_LENGTH, timeout).await {
                 Outcome::Held(held) => return Some(held),
                 Outcome::Refused => return None,
                 Outcome::NoAnswer => {}

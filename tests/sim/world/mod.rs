@@ -12,6 +12,7 @@ pub mod proxy;
 pub mod redis_host;
 mod seen_tokens;
 pub mod session_client;
+mod split_wait;
 pub mod stream;
 pub mod topology;
 

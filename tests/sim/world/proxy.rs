@@ -114,6 +114,10 @@ pub struct LockRequest {
     pub mode: HoldMode,
     pub ttl: Ttl,
     pub wait: Duration,
+    /// The time that earlier requests of a split wait have waited.
+    pub waited: Duration,
+    /// The time that later requests of a split wait will wait.
+    pub further_wait: Duration,
     /// The length of the long hold, if the request asks for one.
     pub hold_for: Option<Duration>,
     pub request: Option<(Vec<u8>, u32)>,
@@ -132,6 +136,8 @@ pub fn exclusive(name: &str, client: &str, ttl: Ttl) -> LockRequest {
         mode: HoldMode::Alone,
         ttl,
         wait: Duration::ZERO,
+        waited: Duration::ZERO,
+        further_wait: Duration::ZERO,
         hold_for: None,
         request: None,
         client,
@@ -146,19 +152,26 @@ impl LockRequest {
 
     /// Converts the request into the coordinator's form, with `received` as its arrival time.
     pub fn spec(&self, received: Instant) -> AcquireRequest {
-        AcquireRequest {
+        let mut spec = AcquireRequest {
             keys: self.keys(),
             slots: self.slots,
             mode: self.mode,
             wait: self.wait,
             request_id: self.request.clone(),
             ..AcquireRequest::new(self.name.clone(), self.ttl, Arc::default(), received)
-        }
+        };
+        spec.options.waited = self.waited;
+        spec.options.further_wait = self.further_wait;
+        spec
+    }
+
+    pub fn required_keys(&self) -> Vec<KeyToLock> {
+        let names: Vec<LockName> = std::iter::once(&self.name).chain(&self.more).cloned().collect();
+        multi_key::required_keys(&names, self.mode, self.slots, self.subtree)
     }
 
     fn keys(&self) -> Option<Arc<[KeyToLock]>> {
-        let names: Vec<LockName> = std::iter::once(&self.name).chain(&self.more).cloned().collect();
-        let keys = multi_key::required_keys(&names, self.mode, self.slots, self.subtree);
+        let keys = self.required_keys();
         (keys.len() > 1).then(|| keys.into())
     }
 }
@@ -514,8 +527,11 @@ impl Proxy {
 
     /// Returns whether all links are up and no operation is queued or in flight.
     pub fn is_idle(&self) -> bool {
-        // Also check admission: a multi-name waiter retains its earlier keys but sends nothing.
-        self.admission.is_idle() && self.links.iter().all(|link| link.is_up() && link.is_idle())
+        // A multi-name waiter retains its earlier keys but sends nothing, also between two requests.
+        let mut shards = self.coordinator.iter().flat_map(|group| &group.shards);
+        self.admission.is_idle()
+            && !shards.any(|shard| shard.coordinator.has_tasks())
+            && self.links.iter().all(|link| link.is_up() && link.is_idle())
     }
 
     /// Serves `Acquire`. Returns `None` if the client cancels.

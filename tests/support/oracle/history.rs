@@ -99,6 +99,19 @@ pub struct Wait {
     pub left: Option<RunTime>,
 }
 
+/// A client's wait for one exclusive key, which may span several requests.
+#[derive(Clone, Debug)]
+pub struct WriterWait {
+    /// The lock name, or the name of a subtree key.
+    pub name: String,
+    /// The human-readable name of the client.
+    pub client: String,
+    /// The time at which the client sent its first request.
+    pub from: RunTime,
+    /// The time at which the client stopped waiting, with or without the lock.
+    pub until: RunTime,
+}
+
 /// The validity reported to a client, paired with the actual expiry of the lease's keys.
 #[derive(Clone, Debug)]
 pub struct ValidityPromise {
@@ -291,6 +304,8 @@ pub struct History {
     pub calls: Vec<Call>,
     /// All stays in wait queues. Empty if the test cannot observe the proxies' internals.
     pub waits: Vec<Wait>,
+    /// The waits for exclusive keys that clients have split into several requests.
+    pub writer_waits: Vec<WriterWait>,
     /// Reported validities with the actual key expiries. Empty if the nodes cannot be observed.
     pub promises: Vec<ValidityPromise>,
     /// All removals of lock values. Empty if the nodes cannot be observed.

@@ -25,6 +25,7 @@ mod slots;
 mod starvation;
 mod tokens;
 mod validity;
+mod writer_starvation;
 
 #[cfg(test)]
 mod tests;
@@ -66,6 +67,7 @@ pub fn check_history(history: &History, assumptions: Assumptions) -> Vec<Violati
     found.extend(recovery::check(history));
     found.extend(fifo::check(history));
     found.extend(starvation::check(history));
+    found.extend(writer_starvation::check(history));
     found.extend(session_events::check(history));
     found.extend(slots::check(history));
 

@@ -7,6 +7,7 @@ use super::history::{
     Call, ClockStep, ExtraKey, Fault, HeldInterval, History, KeyRemoval, Lease, LeaseDenial,
     LeftoverKey, MinimumHold, ObservedEvent, ObservedEventKind, RecoveryCheck, SlotGrant,
     StaleLockIdUse, SubtreeGrant, UninformedGrant, UninformedRestart, ValidityPromise, Wait, Write,
+    WriterWait,
 };
 use super::{Assumptions, Violation, check_history, overlaps, stale_writes_accepted};
 
@@ -481,6 +482,28 @@ fn the_history_hash_depends_only_on_the_log_lines() {
     assert_eq!(plain.hash(), verbose.hash());
     assert_ne!(plain.hash(), longer.hash());
     assert_eq!((plain.lines().len(), verbose.lines().len()), (0, 1));
+}
+
+#[test]
+fn a_reader_that_joins_long_after_a_writer_was_blocked_is_rejected() {
+    let found = |joins_at: u64, writer_leaves_at: u64| {
+        let readers = [lease("first", 1, 0, 14_000), lease("late", 2, joins_at, 30_000)];
+        let history = History {
+            leases: readers.map(|reader| Lease { shared: true, ..reader }).into(),
+            writer_waits: vec![WriterWait {
+                name: "a".to_owned(),
+                client: "writer".to_owned(),
+                from: at(1_000),
+                until: at(writer_leaves_at),
+            }],
+            ..History::default()
+        };
+        invariants(&history, Assumptions::Hold)
+    };
+
+    assert_eq!(found(11_000, 40_000), ["writer starvation"]);
+    assert_eq!(found(1_010, 40_000), Vec::<&str>::new(), "the writer has only just arrived");
+    assert_eq!(found(11_000, 10_000), Vec::<&str>::new(), "the writer has given up");
 }
 
 /// In a run without faults, a waiter may see at most 150 consecutive grants to another queue.

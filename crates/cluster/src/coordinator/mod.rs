@@ -568,6 +568,12 @@ impl Coordinator {
         self.draining.clone().cancelled_owned()
     }
 
+    /// Returns whether an acquire or its cleanup is still running.
+    #[doc(hidden)]
+    pub fn has_tasks(&self) -> bool {
+        !self.tasks.is_empty()
+    }
+
     /// Waits until all attempts have finished and every reachable node has processed its queued
     /// operations.
     pub async fn drained(&self) {

@@ -1,12 +1,14 @@
 //! Decides which waiter attempts a busy lock next, and when.
 //!
 //! [`wait_queue`] orders the waiters of one proxy, and [`backoff`] spaces their attempts. `turn`
-//! shares a lock between proxies. Each proxy publishes a [`wait_report`], and [`deadlock`] finds
-//! the cycles in those reports.
+//! shares a lock between proxies, and `split_wait` connects the requests of one wait. Each proxy
+//! publishes a [`wait_report`], and [`deadlock`] finds the cycles in those reports.
 
 pub mod backoff;
 pub mod deadlock;
 pub mod semaphore_slot_cache;
+#[doc(hidden)]
+pub mod split_wait;
 #[doc(hidden)]
 pub mod turn;
 pub mod wait_queue;

@@ -165,6 +165,10 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
             last_refusal: None,
         });
         let position = queue.waiters.partition_point(|waiter| waiter.ticket < ticket);
+        // A continued wait must make an attempt, which restores its writer-intent marker.
+        if position == 0 {
+            queue.last_refusal = None;
+        }
         queue.waiters.insert(position, QueuedWaiter { ticket, wakes, mode, slots, trying: false });
         debug_assert_eq!(queue.position(ticket), Some(position), "a queue is sorted by ticket");
 
@@ -548,6 +552,20 @@ mod tests {
         queues.on_failure(&a, second, None);
         assert_eq!(queues.last_refusal(&a), None);
         assert_eq!(queues.on_release(&name("b"), 0, false), ReleaseAction::Empty);
+    }
+
+    #[test]
+    fn a_waiter_that_joins_at_the_head_clears_the_last_refusal() {
+        let mut queues = WaitQueues::new(LONGEST);
+        let a = name("a");
+        let exclusive = (HoldMode::Exclusive, 1);
+        let head = queues.join_since(&a, "head", exclusive, 20).unwrap();
+        queues.on_failure(&a, head, Some("held"));
+
+        queues.join_since(&a, "younger", exclusive, 30).unwrap();
+        assert_eq!(queues.last_refusal(&a), Some("held"));
+        queues.join_since(&a, "older", exclusive, 10).unwrap();
+        assert_eq!(queues.last_refusal(&a), None);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use redlockd_engine::operations::semaphore::slot_of;
 use redlockd_engine::voting::reply::NodeErrorKind;
 use redlockd_engine::voting::round::split_vote::retry_delay;
 use redlockd_engine::waiting::backoff::RETRY;
+use redlockd_engine::waiting::split_wait::CONTINUATION_TIMEOUT;
 use redlockd_engine::waiting::wait_report::HeldLease;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -213,12 +214,37 @@ pub(super) async fn run(
     let acquisition =
         MultiKeyAcquisition { coordinator, spec, keys, lease_keys, request, wait_ends };
 
-    tokio::select! {
+    let mut kept = Vec::new();
+    let outcome = tokio::select! {
         biased;
-        () = answer.closed() => None,
-        () = coordinator.deadline(spec.deadline) => Some(Err(AcquireError::Deadline)),
-        outcome = acquisition.acquire_all() => Some(outcome),
+        () = answer.closed() => return None,
+        () = coordinator.deadline(spec.deadline) => Err(AcquireError::Deadline),
+        outcome = acquisition.acquire_all(&mut kept) => outcome,
+    };
+
+    if outcome.as_ref().is_err_and(|failure| spec.continues_after(failure)) {
+        keep_for_next_request(coordinator, kept);
     }
+    Some(outcome)
+}
+
+/// Delays the release of `kept`, so that the next request of the same wait can replace the keys.
+fn keep_for_next_request(coordinator: &Arc<Coordinator>, kept: Vec<AcquiredKey>) {
+    if kept.is_empty() || mutant!("kept-keys-end-with-their-request") {
+        return;
+    }
+
+    let timeout = coordinator.env.sleep_until(coordinator.now() + CONTINUATION_TIMEOUT);
+    let owner = coordinator.clone();
+    coordinator.tasks.spawn(async move {
+        tokio::select! {
+            biased;
+            // The release needs this coordinator's connections, which are about to close.
+            () = owner.waits_end() => {}
+            () = timeout => {}
+        }
+        drop(kept);
+    });
 }
 
 /// Generates a value for [`MultiKeyAcquisition::lease_keys`].
@@ -250,8 +276,8 @@ struct MultiKeyAcquisition<'a> {
 }
 
 impl MultiKeyAcquisition<'_> {
-    async fn acquire_all(&self) -> Result<Grant, AcquireError> {
-        let mut kept = Vec::new();
+    /// Acquires all keys. On failure, `kept` has the keys before the first missing one.
+    async fn acquire_all(&self, kept: &mut Vec<AcquiredKey>) -> Result<Grant, AcquireError> {
         let mut failures = 0;
         let mut retries = MultiKeyRetryBudget {
             keys: (1 + MAX_SPLIT_RETRIES as usize) * self.keys.len(),
@@ -260,21 +286,21 @@ impl MultiKeyAcquisition<'_> {
 
         loop {
             let started = self.coordinator.now();
-            let failure = match self.attempt(&mut kept, started).await {
+            let failure = match self.attempt(kept, started).await {
                 Ok(grant) => return Ok(grant),
                 Err(failure) => failure,
             };
 
             if failure.is_final() || self.is_wait_over() {
                 let round_trip = self.coordinator.now() - started;
-                self.prepare_retry(failure, &mut kept, &mut retries, round_trip).await?;
+                self.prepare_retry(failure, kept, &mut retries, round_trip).await?;
                 continue;
             }
 
             // A caller that has waited in a queue does not compete with simultaneous ones.
             retries.all = 0;
             if matches!(failure, AcquireError::Contended { .. }) {
-                self.wait_for_next_key(&mut kept).await?;
+                self.wait_for_next_key(kept).await?;
             } else {
                 failures += 1;
                 let pause = RETRY.delay(failures, self.coordinator.env.random());

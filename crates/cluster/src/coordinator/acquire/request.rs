@@ -9,6 +9,7 @@ use redlockd_engine::lease::validity::{self, DriftFactor};
 use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::mutant;
 use redlockd_engine::waiting::deadlock::DeadlockCycle;
+use redlockd_engine::waiting::split_wait::WaitPart;
 use redlockd_engine::waiting::wait_queue::QueueFull;
 use tokio::time::Instant;
 
@@ -161,6 +162,16 @@ impl AcquireRequest {
     /// Returns the time that the caller has waited at `now`, including its earlier attempts.
     pub(crate) fn total_wait(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.received) + self.options.waited
+    }
+
+    /// Returns whether the caller's next request will continue the wait that ends with `failure`.
+    pub(super) fn continues_after(&self, failure: &AcquireError) -> bool {
+        let part = WaitPart {
+            has_request_id: self.request_id.is_some(),
+            wait: self.wait,
+            further_wait: self.options.further_wait,
+        };
+        matches!(failure, AcquireError::Contended { .. }) && part.has_successor()
     }
 
     /// Returns the time at which the request stops waiting. It applies to all keys of the request.

@@ -169,10 +169,18 @@ async fn admit_and_wait(
         false => Ok(None),
     };
 
-    match permit {
-        Ok(permit) => wait_in_queue(coordinator, spec, queue, schedule, permit, answer).await,
-        Err(failure) => Some(Err(failure)),
+    let permit = match permit {
+        Ok(permit) => permit,
+        Err(failure) => return Some(Err(failure)),
+    };
+
+    let mut marker = WaitingWriterMarker::new(coordinator, spec);
+    let outcome =
+        wait_in_queue(coordinator, spec, queue, schedule, &mut marker, permit, answer).await?;
+    if outcome.as_ref().is_err_and(|failure| spec.continues_after(failure)) {
+        marker.leave_for_next_request();
     }
+    Some(outcome)
 }
 
 /// Waits to reach the head of the wait queue, then tries to acquire the lock whenever it might be
@@ -182,10 +190,10 @@ async fn wait_in_queue<'a>(
     spec: &AcquireRequest,
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
+    writer_intent: &mut WaitingWriterMarker<'_>,
     mut permit: Option<SemaphorePermit<'a>>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> Option<Result<Grant, AcquireError>> {
-    let mut writer_intent = WaitingWriterMarker::new(coordinator, spec);
     let mut turn_request = TurnRequest::new(coordinator, spec);
 
     loop {

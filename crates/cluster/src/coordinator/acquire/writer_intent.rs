@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::mutant;
+use redlockd_engine::waiting::split_wait::CONTINUATION_TIMEOUT;
 use tokio::time::Instant;
 
-use super::request::{AcquireError, AcquireRequest};
+use super::request::{AcquireError, AcquireRequest, request_hash};
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
 use crate::node::Operation;
@@ -31,7 +32,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) struct WaitingWriterMarker<'a> {
     coordinator: &'a Arc<Coordinator>,
     spec: &'a AcquireRequest,
-    /// The marker's random ID and next refresh time, or `None` while readers are not blocked.
+    /// The marker's ID and next refresh time, or `None` while readers are not blocked.
     marker: Option<(Arc<str>, Instant)>,
 }
 
@@ -52,13 +53,22 @@ impl<'a> WaitingWriterMarker<'a> {
         match &self.marker {
             None if mutant!("no-writer-intent") => {}
             None if *shared_holders > 0 && is_exclusive => {
-                let waiter_id = format!("{:016x}", self.coordinator.env.random());
-                self.marker = Some((waiter_id.into(), self.coordinator.now()));
+                self.marker = Some((self.waiter_id(), self.coordinator.now()));
                 self.refresh();
             }
             Some(_) if *shared_holders == 0 => self.clear(),
             _ => {}
         }
+    }
+
+    /// Returns the marker's ID. The attempts of a request share it, so that each takes over the
+    /// marker of the previous one.
+    fn waiter_id(&self) -> Arc<str> {
+        let id = match request_hash(self.spec) {
+            Some(hash) if !mutant!("writer-intent-has-a-random-id") => hash as u64,
+            _ => self.coordinator.env.random(),
+        };
+        format!("{id:016x}").into()
     }
 
     /// Returns the time at which to refresh the marker that blocks new readers, or `None` if no
@@ -73,6 +83,16 @@ impl<'a> WaitingWriterMarker<'a> {
         if let Some((waiter_id, due)) = self.marker.take_if(|(_, due)| *due <= now) {
             self.post(&waiter_id, MARKER_TTL);
             self.marker = Some((waiter_id, due.max(now) + REFRESH_INTERVAL));
+        }
+    }
+
+    /// Leaves the marker on the nodes for the next request of the same wait.
+    pub(super) fn leave_for_next_request(&mut self) {
+        if mutant!("writer-intent-ends-with-its-request") {
+            return;
+        }
+        if let Some((waiter_id, _)) = self.marker.take() {
+            self.post(&waiter_id, CONTINUATION_TIMEOUT);
         }
     }
 

@@ -1,0 +1,69 @@
+//! Tests of what outlasts one request of a wait (`docs/design/protocol/wait-queues.md`, "Split
+//! waits").
+
+use super::multi_key::multi_key_spec;
+use super::*;
+
+const MARKER: &str = "redlockd:first:";
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Turns `request` into an attempt that waits for 10 s, and announces `further_wait`.
+fn part(mut request: AcquireRequest, attempt: u32, further_wait: Duration) -> AcquireRequest {
+    request.wait = Duration::from_secs(10);
+    request.request_id = Some((vec![7; 16], attempt));
+    request.options.waited = (attempt - 1) * request.wait;
+    request.options.further_wait = further_wait;
+    request
+}
+
+async fn wait_in_vain(world: &TestCluster, request: AcquireRequest) {
+    assert!(matches!(world.acquire(request).await, Err(AcquireError::Contended { .. })));
+    sleep(Duration::from_millis(10)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_marker_outlasts_every_request_of_a_wait_but_the_last() {
+    let world = world(3).await;
+    hold(&world, AcquireRequest { mode: HoldMode::Shared, ..spec(300_000) }).await;
+
+    wait_in_vain(&world, part(waiting(), 1, MINUTE)).await;
+    let ttls = Vec::from_iter(world.nodes[0].stored(MARKER).into_iter().map(|(_, ttl)| ttl));
+    assert_eq!(ttls, [Some(1_000)]);
+
+    // The nodes' clocks are frozen, so only a request with the marker's ID can remove it.
+    let mut last = part(waiting(), 2, Duration::ZERO);
+    last.options.waited = Duration::ZERO;
+    last.wait = Duration::from_secs(1);
+    wait_in_vain(&world, last).await;
+    assert_eq!(world.nodes[0].stored(MARKER), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn kept_keys_are_released_one_second_after_a_wait_that_does_not_continue() {
+    let world = world(3).await;
+    hold(&world, named("b", spec(300_000))).await;
+
+    wait_in_vain(&world, part(multi_key_spec(&["a", "b"]), 1, MINUTE)).await;
+    sleep(Duration::from_millis(980)).await;
+    assert_eq!(world.nodes[0].stored("lock:a").len(), 1);
+    sleep(Duration::from_millis(20)).await;
+    assert_eq!(world.nodes[0].stored("lock:a"), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_request_takes_over_the_kept_keys_and_the_last_one_releases_them() {
+    let world = world(3).await;
+    hold(&world, named("b", spec(300_000))).await;
+    let first = world.start(part(multi_key_spec(&["a", "b"]), 1, MINUTE)).await;
+    let rival = world.start(waiting()).await;
+    assert!(first.await.unwrap().is_err());
+
+    let last = world.start(part(multi_key_spec(&["a", "b"]), 2, Duration::ZERO)).await;
+    sleep(Duration::from_secs(9)).await;
+    assert!(!rival.is_finished(), "the release of the first request's key must free nothing");
+
+    assert!(last.await.unwrap().is_err());
+    let ended = Instant::now();
+    assert!(rival.await.unwrap().is_ok());
+    assert!(ms_since(ended) < 100, "{}", ms_since(ended));
+}
