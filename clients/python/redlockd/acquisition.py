@@ -23,7 +23,7 @@ from .state import LeaseState
 # Longest wait of one request in seconds. Envoy ends a request after 15 s by default.
 _MAX_WAIT_SLICE = 10.0
 
-# Seconds that a request waits if it also tests the proxy's quorum. It ends before a health check.
+# Seconds that a request waits if it also tests the proxy. It ends before a health check.
 _TRIAL_WAIT = 1.5
 
 # Largest `furtherWait` in seconds. A proxy treats this value, ten years, as no time limit.
@@ -100,7 +100,7 @@ class Acquisition:
                 retry_at = clock.now() + failover.record_failure(proxy, error)
                 failing_since = min(failing_since, clock.now())
                 if retry_at >= self._retry_start(wait_deadline, failing_since) + manager.retry_timeout:
-                    raise
+                    raise Unavailable(failover.describe_errors(), error.retry_after) from None
                 await Wait(retry_at)
                 continue
             if isinstance(outcome, LeaseState):
@@ -124,12 +124,15 @@ class Acquisition:
         return wait_deadline
 
     def _needs_trial(self, proxy: Proxy) -> bool:
-        """Returns whether to wait briefly, because a health check may reach a different proxy."""
+        """Returns whether to wait briefly, to find a fault that a health check would miss.
+
+        Such a check does not cover the counter server, and may reach a different proxy.
+        """
         manager = self._manager
-        if len(manager.proxies) > 1 or clock.now() - self._started >= manager.retry_timeout:
+        if clock.now() - self._started >= manager.retry_timeout:
             return False
         # A load balancer sends a new connection to a proxy that it considers ready.
-        return self._attempt > 0 or proxy.has_idle_connection
+        return len(manager.proxies) > 1 or self._attempt > 0 or proxy.has_idle_connection
 
     async def _try_at(self, proxy: Proxy, wait: float, further_wait: float) -> LeaseState | Contended:
         fields: Message = {}

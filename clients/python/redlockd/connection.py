@@ -9,15 +9,21 @@ from __future__ import annotations
 import os
 import socket
 import ssl
+import struct
+import sys
 
 from . import clock
 from .config import Address, Credentials
 from .coroutines import Wait
-from .dialer import Dialer
+from .dialer import dial
 from .interrupts import reraise_interrupt
+from .resolver import Resolver
 from .response import Response, parse_response
 
 _READ_SIZE = 64 << 10
+
+# A `struct linger` that is enabled, with a timeout of zero.
+_ZERO_LINGER = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 
 
 class Connection:
@@ -35,10 +41,10 @@ class Connection:
         self.idle_since = clock.now()
 
     @classmethod
-    async def open(cls, address: Address, credentials: Credentials, dialer: Dialer, deadline: float) -> Connection:
+    async def open(cls, address: Address, credentials: Credentials, resolver: Resolver, deadline: float) -> Connection:
         """Opens a TCP, TLS or Unix socket connection."""
         context = credentials.tls() if address.is_encrypted else None
-        connection = cls(address, await dialer.connect(deadline))
+        connection = cls(address, await dial(resolver, deadline))
         try:
             if context:
                 await connection._handshake(context, credentials.server_name or address.host, deadline)
@@ -132,6 +138,14 @@ class Connection:
             except BlockingIOError:
                 if not await Wait(deadline, (self._socket,), is_write=True):
                     raise ConnectionError("the request timed out") from None
+
+    def reset_on_close(self) -> None:
+        """Makes a close, including that at exit, discard what the kernel has not yet delivered."""
+        if self._pid == os.getpid():
+            try:
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ZERO_LINGER)
+            except OSError as error:  # The peer has already closed the connection.
+                reraise_interrupt(error)
 
     def half_close(self) -> None:
         """Closes the sending side, which cancels the request. A response can still be read."""

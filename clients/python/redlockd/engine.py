@@ -77,12 +77,14 @@ class Engine:
         self._closing: Task[None] | None = None
 
     def start(self) -> None:
-        """Starts the background thread and the renewal process, unless they are running."""
+        """Starts the background thread, the renewal process and the first DNS lookups, once."""
         if not self._is_started:
             with self._lifecycle_lock:
                 if not self._is_started:
                     if self._renewer:
                         self._renewer.start()
+                    for proxy in self.manager.proxies:
+                        proxy.resolver.prefetch()
                     self.scheduler.wake()
                     _engines.add(self)
                     self._is_started = True
@@ -204,6 +206,8 @@ class Engine:
         next_due = self._renewals.tick()
         for proxy in self.manager.proxies:
             proxy.close_idle()
+            if len(self.manager.proxies) > 1 and not self.is_closed():
+                proxy.probe_if_silent()
         if self._renewer:
             self._renewer.flush()
             if self._renewer.has_new_losses():

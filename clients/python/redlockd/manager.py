@@ -63,7 +63,7 @@ class LeaseManager:
             except Unavailable as error:
                 retry_at = clock.now() + failover.record_failure(proxy, error)
                 if retry_at >= deadline:
-                    raise
+                    raise Unavailable(failover.describe_errors(), error.retry_after) from None
             await Wait(retry_at)
 
     async def renew_at(self, proxy: Proxy, state: LeaseState, timeout: float, downgrade: bool = False) -> None:

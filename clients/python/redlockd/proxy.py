@@ -12,10 +12,10 @@ from . import clock
 from .background import Permits, Scheduler, Task
 from .config import Address, Credentials
 from .connection import Connection
-from .dialer import Dialer
 from .errors import Error, Unavailable, sanitize
 from .interrupts import is_interrupt, reraise_interrupt
 from .messages import RELEASE, RENEW, RENEW_BATCH, SERVICE, Message, decode, encode, parse_batch_failure, parse_error
+from .resolver import Resolver
 from .response import MalformedResponse, Response
 
 if sys.platform != "win32":
@@ -52,7 +52,7 @@ _IDLE_TIMEOUT = 30.0
 # still be in transit, and the call then fails over as for any broken connection.
 _PROBE_DELAY = 0.001
 
-# Seconds for which a proxy that failed is tried last.
+# Seconds for which a proxy that failed is tried last, and between the probes of a silent one.
 _AVOID_DURATION = 5.0
 
 # Seconds between attempts to replace a connection whose proxy is unavailable. This limits the new
@@ -100,7 +100,10 @@ class Proxy:
         self._address = address
         self._credentials = credentials
         self._scheduler = scheduler
-        self._dialer = Dialer(address)
+        self.resolver = Resolver(address)
+        #: Whether the proxy has failed to respond, and has not responded since.
+        self.is_silent = False
+        self._last_probe = -math.inf
         # Separate limits, so that no backlog delays a renewal, and acquires do not delay releases.
         self._request_permits = Permits(scheduler, _call_limit())
         self._release_permits = Permits(scheduler, _call_limit())
@@ -124,8 +127,8 @@ class Proxy:
 
     @property
     def is_avoided(self) -> bool:
-        """Whether the proxy recently failed to respond, or responded that it is unavailable."""
-        return clock.now() - self._last_failure < _AVOID_DURATION
+        """Whether the proxy is silent, or has recently failed."""
+        return self.is_silent or clock.now() - self._last_failure < _AVOID_DURATION
 
     @property
     def has_idle_connection(self) -> bool:
@@ -143,7 +146,14 @@ class Proxy:
         if len(failures) == len(results) and all(each.get("code") in _GRPC_UNAVAILABLE for each in failures.values()):
             self._last_failure = self._suspect_until = clock.now()
         token = self._credentials.token() if failures else None
-        return {index: parse_batch_failure(failed, renewals[index], token) for index, failed in failures.items()}
+        return {
+            index: self._with_address(parse_batch_failure(failed, renewals[index], token))
+            for index, failed in failures.items()
+        }
+
+    def _with_address(self, error: Error) -> Error:
+        """Adds the proxy's address to an error that another proxy may not have."""
+        return Unavailable(f"{self}: {error}", error.retry_after) if isinstance(error, Unavailable) else error
 
     def invalid_response(self) -> Unavailable:
         """Returns the error for a response whose fields cannot be read."""
@@ -180,6 +190,7 @@ class Proxy:
             await connection.send(method, encode(message), token, first_deadline, time_limit)
             response = await connection.receive(first_deadline)
             response = response or await self._keep_waiting(connection, deadline, has_alternative)
+            self.is_silent = False
             if method == RENEW_BATCH and _is_batch_rejection(response):
                 self._last_response = self._last_batch_rejection = clock.now()
                 raise BatchRejected
@@ -189,6 +200,9 @@ class Proxy:
             if is_broken:
                 self._on_broken(connection)
             if connection is not None:
+                # After an outage, the kernel would deliver the request. Only a release is still useful.
+                if response is None and method != RELEASE:
+                    connection.reset_on_close()
                 if is_broken or on_unknown_result is None:
                     self._discard(connection)
                 if on_unknown_result is not None:
@@ -206,7 +220,8 @@ class Proxy:
         if response.status != 200:
             if result["code"] in ("unavailable", "deadline_exceeded"):
                 self._last_failure = self._suspect_until = self._last_response
-            raise _with_doubt(parse_error(result, message, token), response.status != _TOO_MANY_REQUESTS)
+            failure = self._with_address(parse_error(result, message, token))
+            raise _with_doubt(failure, response.status != _TOO_MANY_REQUESTS)
         if method != _HEALTH:
             self._last_success, self._last_failure = self._last_response, -math.inf
         if permits is not None:
@@ -263,6 +278,13 @@ class Proxy:
         self._on_broken(connection)
         raise self._fail("the request timed out")
 
+    def probe_if_silent(self) -> None:
+        """Starts a health check if one is due, so that no call has to test a silent proxy."""
+        is_due = self.is_silent and clock.now() - max(self._last_failure, self._last_probe) >= _AVOID_DURATION
+        if is_due and not self._is_checking_health:
+            self._last_probe = clock.now()
+            self._health_check = self._scheduler.spawn(self._check_health())
+
     @property
     def _is_checking_health(self) -> bool:
         return self._health_check is not None and not self._health_check.is_done
@@ -282,6 +304,7 @@ class Proxy:
 
     def _on_broken(self, connection: Connection | None) -> None:
         """Handles the failure of a connection, or with `None` that of an attempt to connect."""
+        self.is_silent = True
         if connection is not None and connection not in self._unproven:
             self._discard_idle()
         else:
@@ -305,7 +328,7 @@ class Proxy:
                 self._discard(connection)
 
     async def _connect(self, deadline: float) -> Connection:
-        connection = await Connection.open(self._address, self._credentials, self._dialer, deadline)
+        connection = await Connection.open(self._address, self._credentials, self.resolver, deadline)
         self._connections[connection] = clock.now()
         self._unproven.add(connection)
         return connection

@@ -177,6 +177,7 @@ class Renewals:
             if failure is not None:
                 self._report_failure(state, failure)
                 delay = min(failover.record_failure(proxy, failure), max((state.lost_at - clock.now()) / 4, 0.005))
+                state.last_error = failover.describe_errors()
                 await Wait(min(clock.now() + delay, state.lost_at))
                 proxy = failover.next()
             # A downgrade or the renewal process may have renewed the lease meanwhile.

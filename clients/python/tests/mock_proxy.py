@@ -75,7 +75,8 @@ class Mock:
                     self.calls.append((call, message, time.monotonic()))
                     response = self.handler(call, message)
                     if response is None:
-                        stream.read(1)  # Block until the client disconnects.
+                        with contextlib.suppress(ConnectionResetError):
+                            stream.read(1)  # Block until the client disconnects.
                         self.calls.append(("gone", message, time.monotonic()))
                         return
                     connection.sendall(self._encode(*response))

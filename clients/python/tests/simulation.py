@@ -85,6 +85,9 @@ class MemoryConnection:
             503 if "code" in self._message else 200, "application/json", json.dumps(self._message).encode(), False
         )
 
+    def reset_on_close(self) -> None:
+        pass
+
     def half_close(self) -> None:
         self.shut_down_at = clock.now()
 

@@ -156,7 +156,7 @@ class Results(BatchTestCase):
         self.assertEqual([state.end for state in states], [4.0625, 1, 4.125, 4])
         self.assertEqual(self.loss_times, [1.125])
         self.assertIn("revoked", str(states[1].loss))
-        self.assertEqual([(name, str(error)) for name, error in self.errors], [("2", "no quorum")])
+        self.assertEqual([(name, str(error)) for name, error in self.errors], [("2", "http://first: no quorum")])
         del self.first["RenewBatch"]
         self.advance(1)
         self.assertEqual(self.renewals()[1:], [("second", 1.125, "2"), ("first", 2, "0 3"), ("second", 2, "2")])
@@ -184,7 +184,7 @@ class Results(BatchTestCase):
         self.first["RenewBatch"] = 0, {"code": "internal", "message": "secret-0 and secret-1"}
         self.hold(), self.hold()
         self.advance(1.5)
-        self.assertEqual([str(error) for _, error in self.errors], ["*** and ***"] * 2)
+        self.assertEqual([str(error) for _, error in self.errors], ["http://first: *** and ***"] * 2)
 
     def test_hung_batch_uses_the_shortest_timeout_and_fails_over(self) -> None:
         self.first["RenewBatch"] = HANG
@@ -254,7 +254,7 @@ class Repetition(BatchTestCase):
                 for state in states:
                     self.engine.forget(state)
                 self.advance(6)
-                calls = [call[:3] for call in self.calls]
+                calls = [call[:3] for call in self.calls if call[1] != "Check"]
                 self.assertEqual(calls, [("first", "RenewBatch", due), ("second", "RenewBatch", due)])
                 self.assertEqual(([state.proxy for state in states], len(self.errors)), ([1, 1], 2))
 

@@ -270,7 +270,7 @@ class RenewalHook(MockTestCase):
         with self.assertLogs("redlockd", "ERROR"), self.client(server, on_renewal_error=hook).lock("a", ttl=1):
             until("renewals after the failures", lambda: len(server.messages("Renew")) >= 4)
             until("both reports", lambda: len(reports) >= 2)
-        self.assertEqual(reports, [("a", "*** failed"), ("a", "no quorum")])
+        self.assertEqual(reports, [("a", f"{server.url}: *** failed"), ("a", f"{server.url}: no quorum")])
 
 
 if __name__ == "__main__":

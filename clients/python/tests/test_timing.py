@@ -22,6 +22,9 @@ GRANTED = {"granted": {"lockId": "rl1_secret", "fencingToken": "7", "validity": 
 HANG: Reply = 3_600, {}
 NO_QUORUM: Reply = 0, {"code": "unavailable", "message": "no quorum"}
 CONTENDED: Message = {"contended": {"owner": "other"}}
+FREE: Reply = 0, {"free": {}}
+#: The end of the short request with which a wait begins.
+TRIAL: Reply = 1.5, CONTENDED
 HELD_BY_COPY: Message = {"contended": {"heldBySameRequest": True}}
 DEFAULTS: dict[str, Reply | list[Reply]] = {
     "Acquire": (0, GRANTED),
@@ -71,6 +74,9 @@ class TimingTestCase(unittest.TestCase):
 
     def messages(self, method: str) -> list[Message]:
         return [call[3] for call in self.calls if call[1] == method]
+
+    def leader(self) -> str | None:
+        return self.scheduler.finish(self.engine.submit(self.engine.manager.leader("a")))
 
     def start_acquire(self, **options: Any) -> Task[LeaseState]:
         return self.engine.submit(self.engine.acquire(LockRequest("a", ttl=3, **options), self.engine.keep))
@@ -137,16 +143,65 @@ class Timing(TimingTestCase):
         self.acquire()
         self.assertEqual(self.times("second", "Acquire"), [2, 2])
 
-    def test_waiter_leaves_a_proxy_that_fails_a_health_check(self) -> None:
-        self.first["Acquire"] = self.first["Check"] = HANG
+    def test_calls_return_to_a_silent_proxy_only_after_it_passes_a_health_check(self) -> None:
+        self.first["Get"] = self.first["Check"] = HANG
+        self.second["Get"] = FREE
+        for _ in range(60):
+            self.leader()
+            self.advance(1)
+        self.assertEqual(self.times("first", "Get"), [0])
+
+        self.first.update(DEFAULTS, Get=FREE)
+        self.advance(10)
+        self.leader()
+        self.assertEqual(self.calls[-1][:2], ("first", "Get"))
+
+    def test_a_proxy_that_responds_with_errors_is_tried_before_a_silent_one(self) -> None:
+        self.first["Get"], self.second["Get"] = HANG, NO_QUORUM
+        self.assertRaises(Unavailable, self.leader)
+
+        self.calls.clear()
+        self.second["Get"] = FREE
+        self.leader()
+        self.assertEqual(self.times("first", "Get"), [])
+
+    def test_errors_have_the_last_error_of_each_proxy(self) -> None:
+        state = self.acquire()
+        for method in ("Acquire", "Get", "Renew"):
+            self.first[method], self.second[method] = HANG, NO_QUORUM
+        with self.assertRaises(Unavailable) as acquire:
+            self.acquire()
+        with self.assertRaises(Unavailable) as get:
+            self.leader()
+
+        for error in (acquire.exception, get.exception, state.loss):
+            self.assertIn("http://first: the request timed out", str(error))
+            self.assertIn("http://second: no quorum", str(error))
+
+    def test_force_release_is_sent_once_if_it_may_have_run(self) -> None:
+        for reply in (HANG, NO_QUORUM, (0, None)):
+            self.calls.clear()
+            self.first["Revoke"] = self.second["Revoke"] = reply
+            with self.assertRaises(Unavailable):
+                self.scheduler.finish(self.engine.submit(self.engine.manager.force_release("a", "")))
+            self.assertEqual(len(self.messages("Revoke")), 1)
+
+    def test_waits_are_short_until_the_lock_is_contended(self) -> None:
+        self.first["Acquire"] = 1.5, {"code": "unavailable", "message": "no counter server"}
+        self.second["Acquire"] = [TRIAL, (0, GRANTED)]
         self.acquire(wait=60)
-        self.assertEqual(self.times("first", "Check"), [2])
-        self.assertEqual(self.times("second", "Acquire"), [4])
+        self.assertEqual([parse_duration(each["wait"]) for each in self.messages("Acquire")], [1.5, 1.5, 10])
+
+    def test_waiter_leaves_a_proxy_that_fails_a_health_check(self) -> None:
+        self.first["Acquire"], self.first["Check"] = [TRIAL, HANG], HANG
+        self.acquire(wait=60)
+        self.assertEqual(self.times("first", "Check"), [3.5])
+        self.assertEqual(self.times("second", "Acquire"), [5.5])
 
     def test_waiter_stays_at_a_proxy_that_responds_to_health_checks(self) -> None:
-        self.first["Acquire"] = 5, {"granted": {**GRANTED["granted"], "servedFor": "5s"}}
+        self.first["Acquire"] = [TRIAL, (5, {"granted": {**GRANTED["granted"], "servedFor": "5s"}})]
         self.acquire(wait=60)
-        self.assertEqual(self.times("first", "Check"), [2, 4])
+        self.assertEqual(self.times("first", "Check"), [3.5, 5.5])
         self.assertEqual(self.times("second", "Acquire"), [])
 
     def test_waiter_leaves_a_proxy_without_a_quorum(self) -> None:
@@ -158,10 +213,10 @@ class Timing(TimingTestCase):
 
     def test_every_call_avoids_a_proxy_that_responded_unavailable(self) -> None:
         self.first["Acquire"] = NO_QUORUM
-        self.second["Get"] = 0, {"free": {}}
+        self.second["Get"] = FREE
         self.acquire()
         self.acquire()
-        self.scheduler.finish(self.engine.submit(self.engine.manager.leader("a")))
+        self.leader()
         self.assertEqual([call[0] for call in self.calls], ["first", "second", "second", "second"])
 
     def test_release_requests_the_remainder_of_at_most_every(self) -> None:
@@ -241,33 +296,33 @@ class ExpiryDuringRelease(TimingTestCase):
 
 class LongWaits(TimingTestCase):
     def test_wait_is_sliced_without_pauses_at_one_proxy(self) -> None:
-        self.first["Acquire"] = [(10, CONTENDED), (10, CONTENDED), (5, CONTENDED)]
+        self.first["Acquire"] = [TRIAL, (10, CONTENDED), (10, CONTENDED), (3.5, CONTENDED)]
         with self.assertRaises(Contended):
             self.acquire(wait=25)
-        self.assertEqual(self.times("first", "Acquire"), [0, 10, 20])
+        self.assertEqual(self.times("first", "Acquire"), [0, 1.5, 11.5, 21.5])
         requests = self.messages("Acquire")
         slices = [
             (each["attempt"], parse_duration(each["wait"]), parse_duration(each.get("waited"))) for each in requests
         ]
-        self.assertEqual(slices, [(1, 10, 0), (2, 10, 10), (3, 5, 20)])
+        self.assertEqual(slices, [(1, 1.5, 0), (2, 10, 1.5), (3, 10, 11.5), (4, 3.5, 21.5)])
         self.assertEqual(len({each["requestId"] for each in requests}), 1)
 
     def test_waited_is_omitted_for_an_older_proxy(self) -> None:
-        self.first["Acquire"] = [(10, CONTENDED), rejected("waited"), (0, GRANTED)]
+        self.first["Acquire"] = [TRIAL, rejected("waited"), (0, GRANTED)]
         self.acquire(wait=60)
         self.assertEqual(["waited" in each for each in self.messages("Acquire")], [False, True, False])
-        self.assertEqual(self.times("first", "Acquire"), [0, 10, 10])
+        self.assertEqual(self.times("first", "Acquire"), [0, 1.5, 1.5])
 
     def test_further_wait_is_sent_unless_it_is_zero_or_the_proxy_rejects_it(self) -> None:
         timeout, granted = (10, CONTENDED), (0, GRANTED)
         slow_rejection = 1, rejected("furtherWait")[1]
         cases: list[tuple[float, list[Reply], list[tuple[str | None, float]]]] = [
             (0, [granted], [(None, 0)]),
-            (10, [granted], [(None, 0)]),
-            (25, [timeout, timeout, granted], [("15.000000s", 0), ("5.000000s", 10), (None, 20)]),
+            (1.5, [granted], [(None, 0)]),
+            (20, [TRIAL, timeout, granted], [("18.500000s", 0), ("8.500000s", 1.5), (None, 11.5)]),
             (math.inf, [granted], [("315360000.000000s", 0)]),
             # The last request goes to the second proxy.
-            (90, [slow_rejection, timeout, NO_QUORUM], [("80.000000s", 0), (None, 1), (None, 11), ("69.000000s", 11)]),
+            (90, [slow_rejection, TRIAL, NO_QUORUM], [("88.500000s", 0), (None, 1), (None, 2.5), ("77.500000s", 2.5)]),
         ]
         # The leases of earlier cases are still renewed.
         self.first["RenewBatch"] = self.second["RenewBatch"] = 0, {"code": "unimplemented"}
@@ -347,10 +402,10 @@ class Cancellation(TimingTestCase):
         self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, False, True, True])
 
     def test_late_grant_of_an_older_proxy_is_released(self) -> None:
-        self.cancel_after_one_second((9, GRANTED), rejected("abandon"), (0, CONTENDED))
+        self.cancel_after_one_second((3, GRANTED), rejected("abandon"), (0, CONTENDED))
         self.advance(30)
         self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, True, False])
-        self.assertEqual(self.times("first", "Release"), [9])
+        self.assertEqual(self.times("first", "Release"), [3])
 
     def test_close_sends_the_abandon_request_at_once(self) -> None:
         self.cancel_after_one_second(HANG)

@@ -4,7 +4,6 @@ import asyncio
 import base64
 import math
 import os
-import socket
 import tempfile
 import threading
 import time
@@ -102,16 +101,6 @@ class Calls(MockTestCase):
             event = first.lost
             self.assertFalse(event.is_set())
         self.assertEqual((event.is_set(), first.lost is event, second.lost.is_set()), (True, True, True))
-
-    def test_every_address_of_a_host_is_tried_and_survives_a_dns_outage(self):
-        server, refusing = self.start(), self.enter(socket.socket())
-        refusing.bind(("127.0.0.1", 0))
-        addresses = refusing.getsockname(), ("127.0.0.1", int(server.url.rpartition(":")[2]))
-        found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", address) for address in addresses]
-        self.enter(patch.object(socket, "getaddrinfo", side_effect=[found, socket.gaierror("no DNS")]))
-        with redlockd.Client("proxy.invalid") as client, client.lock("a", ttl=300):
-            server.disconnect()
-        self.assertEqual((len(server.messages("Release")), server.accepted), (1, 2))
 
 
 class Parsing(unittest.TestCase):
