@@ -16,8 +16,8 @@ const (
 	// maxRequestWait is the longest wait of one request. It is below the default timeouts of common
 	// load balancers, such as Envoy's 15 s. A longer wait takes several requests.
 	maxRequestWait = 10 * time.Second
-	// trialWait is the wait of a request that also tests the proxy's quorum. It ends before a health
-	// check.
+	// trialWait is the wait of a request that also tests whether the proxy can grant. It ends before a
+	// health check.
 	trialWait = 1500 * time.Millisecond
 	// maxFurtherWait is the largest furtherWait. A proxy treats this value as no time limit.
 	maxFurtherWait = 10 * 365 * 24 * time.Hour
@@ -115,7 +115,10 @@ func (a *acquisition) run(ctx context.Context) (*grant, error) {
 			if c.open.Err() != nil {
 				return nil, errClosed()
 			}
-			delay = errs.add(proxy, failed)
+			// An attempt that the deadline has cut short must not hide the proxy's earlier error.
+			if isCutShort := failed.isTransportError && c.clock.now() >= deadline; !isCutShort || !errs.has(proxy) {
+				delay = errs.add(proxy, failed)
+			}
 			// The next proxy may be newer.
 			proxy, a.unsupportedFields = c.passOver(proxy), nil
 			if a.client.clock.now()+delay >= deadline || c.skipsRetries && a.client.clock.now() >= waitDeadline {
@@ -154,11 +157,10 @@ func (a *acquisition) nextRequest(remaining, elapsed time.Duration) acquireReque
 	return request
 }
 
-// maxWait returns the longest wait of the next attempt. Behind one address, a health check may reach
-// a different proxy, so only the end of a request reveals a lost quorum.
+// maxWait returns the longest wait of the next attempt. Only the end of a request reliably reveals a
+// proxy that cannot grant: a health check ignores the counter server, and may reach a different proxy.
 func (a *acquisition) maxWait(elapsed time.Duration) time.Duration {
-	first := a.client.first.Load()
-	if first.next != first || a.wasContended || elapsed >= retryTimeout || a.client.skipsRetries {
+	if a.wasContended || elapsed >= retryTimeout || a.client.skipsRetries {
 		return maxRequestWait
 	}
 	return trialWait

@@ -33,6 +33,16 @@ func staysContended(request recordedRequest) http.HandlerFunc {
 	return delayed(request.duration("wait"), respondOK(`{"contended": {"retryAfter": "5s"}}`))
 }
 
+// afterTrial keeps the lock contended for the first request, and then uses handler.
+func afterTrial(handler http.HandlerFunc) func(recordedRequest) http.HandlerFunc {
+	return func(request recordedRequest) http.HandlerFunc {
+		if request.duration("wait") == trialWait {
+			return staysContended(request)
+		}
+		return handler
+	}
+}
+
 // lockAndCancel waits for a lock and cancels the wait after one second.
 func lockAndCancel(t *testing.T, client *Client) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
@@ -88,7 +98,7 @@ func TestLongWaitIsSplitWithoutPauses(t *testing.T) {
 		for _, request := range proxy.requests("Acquire") {
 			got = append(got, fmt.Sprint(request.fields["attempt"], request.at, request.duration("waited"), request.duration("wait")))
 		}
-		expectEqual(t, "attempt, time, waited and wait", strings.Join(got, ", "), "1 0s 0s 10s, 2 10s 10s 10s, 3 20s 20s 5s")
+		expectEqual(t, "attempt, time, waited and wait", strings.Join(got, ", "), "1 0s 0s 1.5s, 2 1.5s 1.5s 10s, 3 11.5s 11.5s 10s, 4 21.5s 21.5s 3.5s")
 	})
 }
 
@@ -103,7 +113,7 @@ func TestLongWaitOmitsWaitedForAnOlderProxy(t *testing.T) {
 		_, _, err := client.Lock(context.Background(), "a", Options{Wait: time.Minute})
 		expectEqual(t, "contended", errors.As(err, new(*Contended)), true)
 		expectEqual(t, "elapsed", now(), time.Minute)
-		expectEqual(t, "requests", len(proxy.requests("Acquire")), 7)
+		expectEqual(t, "requests", len(proxy.requests("Acquire")), 8)
 	})
 }
 
@@ -124,11 +134,11 @@ func TestFurtherWaitIsSentUnlessZeroOrRejected(t *testing.T) {
 		want    string
 	}{
 		{0, staysContended, "[<nil>]"},
-		{10 * time.Second, staysContended, "[<nil>]"},
-		{25 * time.Second, staysContended, "[15.000000000s 5.000000000s <nil>]"},
+		{trialWait, staysContended, "[<nil>]"},
+		{25 * time.Second, staysContended, "[23.500000000s 13.500000000s 3.500000000s <nil>]"},
 		{Forever, grantsAtOnce, "[315360000.000000000s]"},
 		// The last request goes to the second proxy.
-		{90 * time.Second, olderProxy, "[80.000000000s <nil> <nil> 70.000000000s]"},
+		{90 * time.Second, olderProxy, "[88.500000000s <nil> <nil> 78.500000000s]"},
 	} {
 		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
 			first.onAcquire(test.respond)
@@ -204,13 +214,13 @@ func TestGrantLongAfterTheCancellationIsReleased(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
 			if request.duration("wait") > 0 {
-				return delayed(11*time.Second, grants("60s", "11s"))
+				return delayed(3*time.Second, grants("60s", "3s"))
 			}
 			return staysContended(request)
 		})
 		lockAndCancel(t, client)
 		time.Sleep(time.Minute)
-		expectEqual(t, "release time", proxy.requests("Release")[0].at, 11*time.Second)
+		expectEqual(t, "release time", proxy.requests("Release")[0].at, 3*time.Second)
 	})
 }
 
@@ -248,18 +258,42 @@ func TestWaiterLeavesAnUnhealthyProxyOnlyForABetterOne(t *testing.T) {
 		first, second http.HandlerFunc
 		grantTime     time.Duration
 	}{
-		{notServing, nil, 2 * time.Second},
-		{respondWith(http.StatusBadGateway, "<html>"), nil, 2 * time.Second},
-		{notServing, notServing, 9 * time.Second},
+		{notServing, nil, trialWait + 2*time.Second},
+		{respondWith(http.StatusBadGateway, "<html>"), nil, trialWait + 2*time.Second},
+		{hangs, nil, trialWait + 4*time.Second},
+		{notServing, notServing, trialWait + 9*time.Second},
 	} {
 		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
-			first.on("Acquire", delayed(9*time.Second, grants("10s", "9s")))
+			first.onAcquire(afterTrial(delayed(9*time.Second, grants("10s", "9s"))))
 			first.on("Check", test.first)
 			second.on("Check", test.second)
 			mustLock(t, client, Options{Wait: time.Minute})
 			expectEqual(t, "grant time", now(), test.grantTime)
 		})
 	}
+}
+
+func TestWaiterSoonLeavesAServingProxyThatCannotGrant(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, first, _ *mock) {
+		first.onAcquire(func(request recordedRequest) http.HandlerFunc { return delayed(request.duration("wait"), noQuorum) })
+
+		mustLock(t, client, Options{Wait: time.Minute})
+
+		expectEqual(t, "grant time", now(), trialWait)
+	})
+}
+
+func TestErrorHasTheLastCompleteAttemptAtEachProxy(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+		// The deadline of 10 s cuts the third attempt at the second proxy short.
+		first.on("Acquire", hangs)
+		second.on("Acquire", delayed(1500*time.Millisecond, noQuorum))
+
+		_, _, err := client.Lock(context.Background(), "a", Options{})
+
+		want := "http://first.invalid: the request timed out; http://second.invalid: unavailable: no quorum"
+		expectEqual(t, "error", err.(*Unavailable).Detail, want)
+	})
 }
 
 func TestLookupPassesOverAProxyWithoutAQuorum(t *testing.T) {

@@ -14,6 +14,8 @@ const (
 type address struct {
 	// base is the scheme and host with which request URLs start.
 	base string
+	// host is the proxy's host name or IP address, or empty for a Unix socket.
+	host string
 	// socket is the path of the proxy's Unix socket, or empty for TCP.
 	socket string
 }
@@ -74,5 +76,5 @@ func parseAddress(text string) (found address, reason string) {
 	case strings.Trim(parsed.Path, "/") != "" || parsed.RawQuery != "" || parsed.Fragment != "":
 		return found, "a proxy address must not contain a path, query or fragment"
 	}
-	return address{base: parsed.Scheme + "://" + parsed.Host}, ""
+	return address{base: parsed.Scheme + "://" + parsed.Host, host: parsed.Hostname()}, ""
 }

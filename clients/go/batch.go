@@ -98,7 +98,7 @@ func (p *proxy) renewBatch(ctx context.Context, renewals []renewRequest) ([]batc
 	body, _ := json.Marshal(renewBatchRequest{renewals})
 	var response renewBatchResponse
 	sent := p.clock.now()
-	secrets, err := p.sendBatch(ctx, p.renewals, renewBatchMethod, body, &response)
+	secrets, err := p.sendBatch(resetIfUnanswered(ctx), p.renewals, renewBatchMethod, body, &response)
 	received := p.clock.now()
 	if err != nil {
 		return nil, err

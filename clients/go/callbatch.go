@@ -148,10 +148,15 @@ func (b *callBatcher) collect(lane *lane, batch *callBatch) {
 // sendCalls sends a batch and sets the outcome of its calls. A call that must be sent singly keeps
 // errNotBatched. So does an interrupted one, whose own context then prevents the request.
 func (p *proxy) sendCalls(ctx context.Context, batch *callBatch) {
+	hasAcquire := false
 	for _, call := range batch.calls {
 		if call.attempt != nil {
 			call.attempt.dequeuedAt.Store(int64(batch.sent))
+			hasAcquire = true
 		}
+	}
+	if hasAcquire {
+		ctx = resetIfUnanswered(ctx)
 	}
 	body := batch.encode(make([]byte, 0, batch.size))
 	ctx, cancel := context.WithCancel(ctx)

@@ -259,7 +259,7 @@ func TestAcquireThatMustQueueContinuesSinglyAtOnce(t *testing.T) {
 		batch := b.first.requests("CallBatch")[0]
 		for _, request := range b.first.requests("Acquire") {
 			got := fmt.Sprint(request.fields["attempt"], withoutYields(request.at), request.duration("waited"), request.duration("wait"))
-			expectEqual(b.T, "attempt, time, waited and wait", got, fmt.Sprint(2, time.Second, request.at, 5*time.Second-request.at))
+			expectEqual(b.T, "attempt, time, waited and wait", got, fmt.Sprint(2, time.Second, request.at, trialWait))
 			expectEqual(b.T, "same request ID", strings.Contains(batch.body.String(), request.text("requestId")), true)
 		}
 	})

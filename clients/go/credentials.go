@@ -1,13 +1,11 @@
 package redlockd
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"strings"
 )
@@ -32,15 +30,6 @@ func (c *credentials) check() error {
 		return &Invalid{Detail: sanitize(err.Error())}
 	}
 	return nil
-}
-
-// dial opens a TLS connection.
-func (c *credentials) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	config, err := c.tlsConfig()
-	if err != nil {
-		return nil, err
-	}
-	return (&tls.Dialer{Config: config}).DialContext(ctx, network, address)
 }
 
 func (c *credentials) tlsConfig() (*tls.Config, error) {
@@ -72,7 +61,25 @@ func (c *credentials) tlsConfig() (*tls.Config, error) {
 		}
 		config.Certificates, config.GetClientCertificate = []tls.Certificate{certificate}, nil
 	}
+	// A token identifies the client whatever its certificate.
+	if len(config.Certificates) > 0 && config.GetClientCertificate == nil && c.tokenFile == "" {
+		config.GetClientCertificate = alwaysPresent(config.Certificates)
+	}
 	return config, nil
+}
+
+// alwaysPresent selects a certificate that the proxy accepts, or else the first. A proxy that does not
+// trust its CA yet then fails the handshake, and the client tries the next proxy. Package tls would
+// send no certificate, and the proxy's *NotAllowed would end the call.
+func alwaysPresent(certificates []tls.Certificate) func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+	return func(request *tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		for i := range certificates {
+			if request.SupportsCertificate(&certificates[i]) == nil {
+				return &certificates[i], nil
+			}
+		}
+		return &certificates[0], nil
+	}
 }
 
 // bearer returns the value of the Authorization header, or "" if no token is configured.

@@ -12,8 +12,12 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"io"
+	"log"
 	"math/big"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
@@ -51,7 +55,7 @@ func (a *authority) sign(name string, template *x509.Certificate) (*x509.Certifi
 	if err != nil {
 		a.t.Fatal(err)
 	}
-	template.SerialNumber, template.Subject = big.NewInt(time.Now().UnixNano()), pkix.Name{CommonName: name}
+	template.SerialNumber, template.Subject = big.NewInt(time.Now().UnixNano()), pkix.Name{CommonName: name, Organization: []string{filepath.Base(a.directory)}}
 	template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(time.Hour)
 	parent, signer := a.certificate, a.key
 	if parent == nil {
@@ -136,6 +140,63 @@ func TestTLSCertificatesTokensAndSockets(t *testing.T) {
 		_, _, err := untrusting.Leader(context.Background(), "a")
 		return err != nil && strings.Contains(err.Error(), "unknown authority")
 	})
+}
+
+// newTLSMock starts a mock that verifies optional client certificates against clientCA. Like a proxy,
+// it rejects an acquire without credentials.
+func newTLSMock(t *testing.T, serverCA, clientCA *authority) *mock {
+	certificate, key := serverCA.sign("proxy", &x509.Certificate{IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}})
+	m := &mock{t: t, handlers: make(map[string]http.HandlerFunc)}
+	m.Server = httptest.NewUnstartedServer(m)
+	m.Config.ErrorLog = log.New(io.Discard, "", 0)
+	m.TLS = &tls.Config{
+		Certificates: []tls.Certificate{{Certificate: [][]byte{certificate.Raw}, PrivateKey: key}},
+		ClientAuth:   tls.VerifyClientCertIfGiven, ClientCAs: x509.NewCertPool(),
+	}
+	m.TLS.ClientCAs.AddCert(clientCA.certificate)
+	m.on("Acquire", func(w http.ResponseWriter, r *http.Request) {
+		if len(r.TLS.PeerCertificates) == 0 && r.Header.Get("Authorization") == "" {
+			respondWith(http.StatusUnauthorized, `{"code": "unauthenticated"}`)(w, r)
+			return
+		}
+		grants("60s", "0s")(w, r)
+	})
+	m.StartTLS()
+	t.Cleanup(m.Close)
+	return m
+}
+
+func TestClientPassesOverAProxyThatDoesNotTrustItsCA(t *testing.T) {
+	t.Parallel()
+	oldCA, newCA := newAuthority(t, t.TempDir()), newAuthority(t, t.TempDir())
+	newCA.sign("worker", &x509.Certificate{DNSNames: []string{"worker.internal"}})
+	newCA.write("token", []byte("rlt_topsecret"))
+	certFile, keyFile := newCA.path("worker.crt"), newCA.path("worker.key")
+	inMemory, err := tls.LoadX509KeyPair(certFile, keyFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	outdated, updated := newTLSMock(t, oldCA, oldCA), newTLSMock(t, oldCA, newCA)
+	both := []string{outdated.URL, updated.URL}
+
+	for name, config := range map[string]Config{
+		"files":  {Servers: both, CertFile: certFile, KeyFile: keyFile},
+		"memory": {Servers: both, TLS: &tls.Config{Certificates: []tls.Certificate{inMemory}}},
+		"a token needs no trusted certificate": {
+			Servers: []string{outdated.URL}, CertFile: certFile, KeyFile: keyFile, TokenFile: newCA.path("token"),
+		},
+	} {
+		config.CAFile = oldCA.path("ca.crt")
+		client, err := New(config)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer client.Close()
+
+		if err := client.Do(context.Background(), "a", Options{}, func(context.Context, *Lease) error { return nil }); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
 }
 
 func TestNewRejectsInvalidConfig(t *testing.T) {

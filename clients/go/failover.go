@@ -53,7 +53,7 @@ func (t *proxyErrors) add(at *proxy, err error) time.Duration {
 	if t.details == nil {
 		t.details = make(map[*proxy]string)
 	}
-	if _, isKnown := t.details[at]; !isKnown {
+	if !t.has(at) {
 		t.proxies = append(t.proxies, at)
 	}
 	var hint time.Duration
@@ -61,10 +61,15 @@ func (t *proxyErrors) add(at *proxy, err error) time.Duration {
 	if failed, ok := err.(*Unavailable); ok {
 		t.details[at], hint = failed.Detail, failed.retryAfter
 	}
-	if _, isKnown := t.details[at.next]; !isKnown {
+	if !t.has(at.next) {
 		return 0
 	}
 	return backoff(hint)
+}
+
+func (t *proxyErrors) has(at *proxy) bool {
+	_, isKnown := t.details[at]
+	return isKnown
 }
 
 // String lists the last error from each proxy.

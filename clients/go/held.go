@@ -53,8 +53,10 @@ type heldLock struct {
 	awaited *proxy
 	// attempts is the number of renewal attempts since the grant or the last successful renewal.
 	attempts int
-	errs     proxyErrors
-	lost     *Lost
+	// sentRenewals is the number of single renewals that have a connection, but no result yet.
+	sentRenewals int
+	errs         proxyErrors
+	lost         *Lost
 	// isEnded is set once the release has started or the lease is detached.
 	isEnded bool
 }
@@ -141,7 +143,8 @@ func (h *heldLock) addHolder(ctx context.Context, name string) (context.Context,
 // the release. It also requires the client's mutex to be held.
 func (h *heldLock) startRelease(isForced bool) {
 	h.isEnded = true
-	h.cancelContexts()
+	h.cancelHolders()
+	h.cancelRenewalsUnlessSent()
 	c, first := h.client, h.last
 	lease := endedLease{
 		name: h.name, lockID: *h.lockID, end: h.end, storedUntil: h.storedUntil, minHoldUntil: h.minHoldUntil,
@@ -216,6 +219,18 @@ func (h *heldLock) markLost(reason string) {
 // cancelContexts cancels the renewals in flight and the contexts of all holders.
 func (h *heldLock) cancelContexts() {
 	h.cancelCalls()
+	h.cancelHolders()
+}
+
+// cancelRenewalsUnlessSent cancels the renewals of a lease that has ended, unless one has been sent.
+// Canceling that one would cost its connection, and the proxy would see a failed call.
+func (h *heldLock) cancelRenewalsUnlessSent() {
+	if h.isEnded && h.sentRenewals == 0 {
+		h.cancelCalls()
+	}
+}
+
+func (h *heldLock) cancelHolders() {
 	var cause error
 	if h.lost != nil {
 		cause = lossCause{h.lost}

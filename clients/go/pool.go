@@ -1,8 +1,6 @@
 package redlockd
 
 import (
-	"context"
-	"net"
 	"net/http"
 	"net/http/httptrace"
 	"sync"
@@ -43,20 +41,16 @@ type trialTransport struct {
 	wasPromoted bool
 }
 
-func newPool(at address, credentials *credentials, connections int) *connectionPool {
+func newPool(to *proxy, connections int) *connectionPool {
 	transport := &http.Transport{
-		DialTLSContext:  credentials.dial,
+		DialContext:     to.dial,
+		DialTLSContext:  to.dialTLS,
 		MaxConnsPerHost: connections,
 		// With a lower idle limit, concurrent callers would keep closing and opening connections.
 		MaxIdleConnsPerHost:    connections,
 		IdleConnTimeout:        time.Minute,
 		MaxResponseHeaderBytes: 64 << 10,
 		DisableCompression:     true,
-	}
-	if at.socket != "" {
-		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", at.socket)
-		}
 	}
 	return &connectionPool{Transport: transport, current: transport}
 }

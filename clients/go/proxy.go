@@ -42,6 +42,7 @@ type proxy struct {
 	// next is the proxy to try if this one fails. The proxies form a ring.
 	next        *proxy
 	credentials *credentials
+	resolver    *resolver
 	clock       leaseClock
 	// waits is the pool for requests that wait for a lock, and occupy a connection meanwhile.
 	// renewals is the pool for scheduled renewals and health checks, which must not queue behind the
@@ -64,10 +65,11 @@ type proxy struct {
 // newProxyRing links one proxy per address into a ring and returns the first.
 func newProxyRing(addresses []address, credentials *credentials, noBatching bool) *proxy {
 	var first, last *proxy
+	resolver := newResolver(addresses)
 	for _, at := range addresses {
-		proxy := &proxy{address: at, credentials: credentials}
-		proxy.calls, proxy.waits = newPool(at, credentials, maxAllCallConns), newPool(at, credentials, maxWaitConns)
-		proxy.renewals = newPool(at, credentials, maxRenewalConns)
+		proxy := &proxy{address: at, credentials: credentials, resolver: resolver}
+		proxy.calls, proxy.waits = newPool(proxy, maxAllCallConns), newPool(proxy, maxWaitConns)
+		proxy.renewals = newPool(proxy, maxRenewalConns)
 		proxy.batcher.yield, proxy.batcher.defaultLane = runtime.Gosched, newLane("")
 		if noBatching {
 			proxy.batcher.disabledUntil = never
@@ -110,6 +112,10 @@ func (p *proxy) send(ctx context.Context, pool *connectionPool, method string, r
 	body, err := json.Marshal(request)
 	if err != nil {
 		return &Invalid{Detail: sanitize(err.Error())}
+	}
+	// A release is still wanted after the client has given up, for example at exit.
+	if method != lockService+"Release" {
+		ctx = resetIfUnanswered(ctx)
 	}
 	_, _, err = p.post(ctx, pool, method, body, response)
 	return err
@@ -251,6 +257,9 @@ func (p *proxy) transportError(err error) *Unavailable {
 	switch {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		reason = "the request timed out"
+		if p.resolver.awaitsFirstAnswer(p.host) {
+			reason = "the DNS lookup of " + p.host + " timed out"
+		}
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
 		reason = "the connection closed before the response was complete"
 	}

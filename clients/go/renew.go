@@ -2,6 +2,7 @@ package redlockd
 
 import (
 	"context"
+	"net/http/httptrace"
 	"time"
 )
 
@@ -45,11 +46,33 @@ func (h *heldLock) renewRequest() renewRequest {
 // startSingleRenewal renews the lease in the background with a Renew request of its own.
 func (h *heldLock) startSingleRenewal(via *proxy) {
 	h.client.run(func() {
-		result, err := via.renew(h.calls, via.renewals, h.renewRequest())
+		ctx, finish := h.trackRenewal()
+		result, err := via.renew(ctx, via.renewals, h.renewRequest())
+		finish()
+
 		h.client.mu.Lock()
 		defer h.client.mu.Unlock()
 		h.finishAttempt(via, result, err, h.client.clock.now())
 	})
+}
+
+// trackRenewal returns the context for a single renewal. The renewal counts in h.sentRenewals from the
+// moment that it has a connection until finish is called.
+func (h *heldLock) trackRenewal() (ctx context.Context, finish func()) {
+	isSent := false
+	setSent := func(isNowSent bool) {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		if isNowSent && !isSent {
+			h.sentRenewals++
+		} else if isSent && !isNowSent {
+			h.sentRenewals--
+		}
+		isSent = isNowSent
+		h.cancelRenewalsUnlessSent()
+	}
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { setSent(true) }}
+	return httptrace.WithClientTrace(h.calls, trace), func() { setSent(false) }
 }
 
 // finishAttempt applies the outcome of a renewal attempt. It requires the client's mutex to be held.

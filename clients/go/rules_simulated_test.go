@@ -104,12 +104,12 @@ func TestRule4OptionsMapToRequestFields(t *testing.T) {
 
 func TestRule5WaiterStaysAtAHealthyProxy(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, busy, other *mock) {
-		busy.on("Acquire", func(w http.ResponseWriter, r *http.Request) {
+		busy.onAcquire(afterTrial(func(w http.ResponseWriter, r *http.Request) {
 			testcluster.Until(t, "two health checks", func() bool { return len(busy.requests("Check")) > 1 })
 			grants("10s", "0s")(w, r)
-		})
+		}))
 		mustLock(t, client, Options{Wait: time.Minute})
-		if len(busy.requests("Acquire")) != 1 || len(other.requests("Acquire")) != 0 {
+		if len(busy.requests("Acquire")) != 2 || len(other.requests("Acquire")) != 0 {
 			t.Error("the waiter left a healthy proxy")
 		}
 	})

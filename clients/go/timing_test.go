@@ -5,6 +5,7 @@ package redlockd
 import (
 	"context"
 	"errors"
+	"net"
 	"net/http"
 	"strings"
 	"testing"
@@ -47,6 +48,45 @@ func TestTimingRenewalsStartEveryThirdOfTheTTL(t *testing.T) {
 		for i, call := range proxy.requests("Renew") {
 			expectEqual(t, "renewal time", call.at, time.Duration(i+1)*3*time.Second)
 		}
+	})
+}
+
+func TestTimingReleaseLetsARenewalInFlightFinish(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		renewalErr := make(chan error, 1)
+		proxy.on("Renew", func(w http.ResponseWriter, r *http.Request) {
+			time.Sleep(time.Second)
+			renewalErr <- r.Context().Err()
+			respondOK(`{"lost": {}}`)(w, r)
+		})
+		_, lease := mustLock(t, client, Options{TTL: 9 * time.Second})
+		time.Sleep(3500 * time.Millisecond)
+
+		expectEqual(t, "release error", lease.Release(), nil)
+		expectEqual(t, "release time", now(), 3500*time.Millisecond)
+		client.Close()
+
+		expectEqual(t, "cancellation of the renewal", <-renewalErr, nil)
+		expectEqual(t, "loss", lease.Err(), nil)
+		expectEqual(t, "the renewals' context", lease.held.calls.Err(), context.Canceled)
+	})
+}
+
+func TestTimingReleaseCancelsARenewalThatHasNoConnection(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		pool := client.first.Load().renewals
+		dial := pool.DialContext
+		pool.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+			time.Sleep(time.Second)
+			return dial(ctx, network, address)
+		}
+		_, lease := mustLock(t, client, Options{TTL: 9 * time.Second})
+		time.Sleep(3500 * time.Millisecond)
+
+		expectEqual(t, "release error", lease.Release(), nil)
+		time.Sleep(5 * time.Second)
+
+		expectEqual(t, "renewals", len(proxy.requests("Renew")), 0)
 	})
 }
 
@@ -146,7 +186,7 @@ func TestTimingContentionIsReportedWhenTheWaitEnds(t *testing.T) {
 }
 
 func TestTimingAcquireLeavesAHungProxy(t *testing.T) {
-	for wait, want := range map[time.Duration]string{0: "2s", time.Minute: "4s"} {
+	for wait, want := range map[time.Duration]string{0: "2s", time.Minute: "3.5s"} {
 		simulate(t, func(t *testing.T, client *Client, hung, _ *mock) {
 			hung.on("Acquire", hangs)
 			hung.on("Check", hangs)
@@ -181,7 +221,7 @@ func TestTimingReleaseContinuesAfterItsContextHasEnded(t *testing.T) {
 
 func TestTimingAtMostEveryCountsFromTheArrivalOfTheGrant(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
-		proxy.on("Acquire", delayed(5*time.Second, grants("60s", "4s")))
+		proxy.onAcquire(afterTrial(delayed(5*time.Second, grants("60s", "4s"))))
 		_, lease := mustLock(t, client, Options{AtMostEvery: time.Minute, Wait: 10 * time.Second})
 		expectEqual(t, "release error", lease.Release(), nil)
 		expectEqual(t, "keepFor", proxy.requests("Release")[0].duration("keepFor"), time.Minute)
