@@ -155,31 +155,38 @@ sfer encoding");this.#state="chunkSize"}else{if(length!==void 0&&!/^\d{1,15}$/.t
 length??Infinity);this.#state=length===void 0?"untilClose":"body"}}};function parseHeaders(head){const text=head.toLowerCase();const headers={contentType:void 0,
 length:void 0,encoding:void 0,connection:""};for(let match;match=USED_HEADER.exec(text);){const value=match[2].trim();if(match[1]==="content-type")headers.contentType=
 value;else if(match[1]==="connection")headers.connection+=`,${value}`;else if(match[1]==="content-length")headers.length=headers.length===void 0?value:`${headers.
-length},${value}`;else headers.encoding=headers.encoding===void 0?value:`${headers.encoding},${value}`}return headers}var import_node_dns=__toESM(require("node:dns"),1);var MAX_JOIN_AGE=500;var REFRESH_TIMEOUT=100;var pending=new Map;var lastAnswers=new Map;var unresolved=new Set;async function refresh(host,options){const started=performance.now();const latest=pending.get(host);if(latest&&started-latest.started<MAX_JOIN_AGE)return latest.
-answer;const answer=new Promise(resolve=>import_node_dns.default.lookup(host,options,(...result2)=>resolve(result2)));pending.set(host,{started,answer});unresolved.
-delete(host);const result=await answer;if(pending.get(host)?.answer===answer)pending.delete(host);if(!result[0])lastAnswers.set(host,result);return result}async function resolveHost(host,options){
-const refreshed=refresh(host,options);for(const other of unresolved)refresh(other,options).catch(()=>{});if(!lastAnswers.has(host))return refreshed;await Promise.
-race([refreshed,new Promise(resolve=>setTimeout(resolve,REFRESH_TIMEOUT).unref())]);return lastAnswers.get(host)??refreshed}function sharedLookup(host,options,callback){
-resolveHost(host,options).then(answer=>callback(...answer),error=>callback(error,[]))}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
-target,isEncrypted},credentials,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net.default.connect(options);const servername=credentials.
-serverName||("host"in target&&!import_node_net.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,secureContext:tlsContext(
-credentials),servername})}function nameMismatch(socket,{target,isEncrypted},{serverName}){if(!process.versions.bun||!isEncrypted||!("host"in target))return void 0;
-return import_node_tls2.default.checkServerIdentity(serverName||target.host,socket.getPeerCertificate())}var closedEarlyError=()=>Object.assign(new Error("the c\
-onnection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.now();#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials,onIdle){
-this.#onIdle=onIdle;const callback=(size,buffer)=>{this.#receive(buffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials,{buffer:readBuffer,
-callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{const error=nameMismatch(
-this.#socket,route2,credentials);if(error)return this.#finish(error,false);this.#isConnected=true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.
-parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),
-false))}get isOpen(){return!this.#socket.destroyed}get hasConnected(){return this.#isConnected}get isReused(){return this.#isReused}send(encode2,onOutcome){const exchange={
-isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode:encode2,parser:new ResponseParser,onOutcome};if(this.#isConnected)
-this.#write();return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.
-encode())}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();
-this.#closeTimer=(0,import_node_timers.setTimeout)(()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;
-let outcome;try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(
-withFailureDetails(new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&
-this.#socket.writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(
-outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(
-this)}else{(0,import_node_timers.clearTimeout)(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(`the ${what} must consist of printable ASCII without spaces`)}var RequestEncoder=class{#fixedHead;constructor(authority){
+length},${value}`;else headers.encoding=headers.encoding===void 0?value:`${headers.encoding},${value}`}return headers}var import_node_dns=__toESM(require("node:dns"),1);var MAX_JOIN_AGE=500;var REFRESH_TIMEOUT=100;var OPTIONS={all:true,hints:process.platform==="win32"?0:import_node_dns.default.ADDRCONFIG};var pending=new Map;var lastAnswers=new Map;
+var unresolved=new Set;function lookUpRegisteredHosts(){for(const host of unresolved)refresh(host).catch(()=>{});unresolved.clear()}async function refresh(host){const started=performance.now();const latest=pending.get(host);if(latest&&started-latest.started<MAX_JOIN_AGE)return latest.answer;
+const answer=new Promise((resolve,reject)=>import_node_dns.default.lookup(host,OPTIONS,(error,addresses)=>{if(error)return reject(Object.assign(new Error(`the D\
+NS lookup failed: ${error.message}`),{code:error.code}));lastAnswers.set(host,addresses);resolve(addresses)}));pending.set(host,{started,answer});try{return await answer}finally{
+if(pending.get(host)?.answer===answer)pending.delete(host)}}async function resolveHost(host){const refreshed=refresh(host);if(!lastAnswers.has(host))return refreshed;
+await Promise.race([refreshed.catch(()=>{}),new Promise(resolve=>setTimeout(resolve,REFRESH_TIMEOUT).unref())]);return lastAnswers.get(host)??refreshed}function sharedLookup(host,{
+all},callback){resolveHost(host).then(addresses=>{if(all)callback(null,addresses);else callback(null,addresses[0].address,addresses[0].family)},error=>callback(
+error,[]))}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function startTls(socket,{
+target},{serverName},secureContext){const host="host"in target?target.host:"";return import_node_tls2.default.connect({socket,host,secureContext,servername:serverName||
+(import_node_net.default.isIP(host)?void 0:host)})}function nameMismatch(socket,{target,isEncrypted},{serverName}){if(!process.versions.bun||!isEncrypted||!("ho\
+st"in target))return void 0;return import_node_tls2.default.checkServerIdentity(serverName||target.host,socket.getPeerCertificate())}var closedEarlyError=()=>Object.
+assign(new Error("the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.now();#socket;#plain;#isTcp;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials,onIdle,onClose){
+this.#onIdle=onIdle;this.#isTcp="host"in route2.target;const secureContext=route2.isEncrypted?tlsContext(credentials):void 0;const callback=(size,buffer)=>{this.#receive(
+buffer.toString("latin1",0,size));return true};const onread=secureContext?void 0:{buffer:readBuffer,callback};lookUpRegisteredHosts();this.#socket=this.#plain=import_node_net.default.
+connect({...route2.target,onread,lookup:sharedLookup});this.#plain.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY);this.#listen();this.#plain.once("clos\
+e",()=>onClose?.(this));this.#plain.once("connect",()=>{if(!secureContext)return this.#onConnected();this.#socket=startTls(this.#plain,route2,credentials,secureContext);
+this.#listen();this.#socket.on("data",bytes=>callback(bytes.length,bytes));this.#socket.once("secureConnect",()=>{const error=nameMismatch(this.#socket,route2,credentials);
+if(error)this.#finish(error,false);else this.#onConnected()})})}get isOpen(){return!this.#socket.destroyed}get hasConnected(){return this.#isConnected}get isReused(){
+return this.#isReused}send(encode2,onOutcome){const exchange={isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode:encode2,
+parser:new ResponseParser,onOutcome};if(this.#isConnected)this.#write();return exchange}get needsReset(){const exchange=this.#current?.exchange;return exchange!==
+void 0&&exchange.isSent&&!exchange.isRelease}destroy(){const{writableEnded,writableFinished,writableLength}=this.#socket;const isHalfClosing=writableEnded&&!writableFinished&&
+writableLength===0;if(this.needsReset&&this.#isTcp&&!this.#plain.destroyed&&!isHalfClosing)this.#plain.resetAndDestroy();this.#socket.destroy()}#listen(){this.#socket.
+unref();this.#socket.on("end",()=>this.#finish(this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));
+this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),false))}#onConnected(){this.#isConnected=true;this.#write()}#write(){if(!this.#current)
+return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.encode())}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)
+return;if(!exchange.isSent||readFor===0)return this.destroy();this.#socket.end();this.#closeTimer=(0,import_node_timers.setTimeout)(()=>this.destroy(),readFor).
+unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;try{outcome=parser.push(bytes)}catch(error){return this.#finish(
+error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(new Error("the idle connection timed out"),{isStaleConnection:true}),
+false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;
+this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.
+parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{(0,import_node_timers.clearTimeout)(this.#closeTimer);this.destroy()}current?.
+onOutcome(outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(`the ${what} must consist of printable ASCII without spaces`)}var RequestEncoder=class{#fixedHead;constructor(authority){
 this.#fixedHead=` HTTP/1.1\r
 host: ${checkPrintable("host",authority)}\r
 content-type: application/json\r
@@ -194,14 +201,14 @@ Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var extraHeaders=path=>path=
 (BigInt64Array.BYTES_PER_ELEMENT+1));const deadlines=new BigInt64Array(buffer,0,LEASES_PER_PAGE);return{deadlines,states:new Int8Array(buffer,deadlines.byteLength)}}
 var advance=({states,index},state)=>Atomics.compareExchange(states,index,state-1,state)===state-1;var import_node_timers2=__toESM(require("node:timers"),1);var import_promises=require("node:timers/promises");var{setTimeout:setTimeout3,clearTimeout:clearTimeout3}=import_node_timers2.default;var MAX_IDLE_PERIODS=3;var DirectConnection=class{#connection;#encoder;#timer;#idlePeriods=0;#isBusy=false;#isRetired=false;#unservedSince;#onTimeout=()=>{};constructor(address2,credentials){
 const target=route(address2);this.#encoder=new RequestEncoder(target.authority);this.#connection=new HttpConnection(target,credentials,()=>{});this.#timer=setTimeout3(
-()=>this.#onTimer(),CALL_TIMEOUT).unref()}get isOpen(){return this.#connection.isOpen}get hasConnected(){return this.#connection.hasConnected}get isReady(){return!this.#isBusy&&
-this.hasConnected&&this.isOpen}post(path,token,body,onOutcome){this.#isBusy=true;this.#idlePeriods=0;this.#timer.refresh();const exchange=this.#connection.send(
-this.#encoder.prepare(path,token,body,PROXY_TIMEOUT,extraHeaders(path)),outcome=>{this.#isBusy=false;if(this.#isRetired)this.destroy();onOutcome(outcome)});this.#onTimeout=
-()=>{exchange.close(CALL_TIMEOUT);onOutcome(withFailureDetails(new import_error_classes.Unavailable("the request timed out"),{isTimeout:true}))}}recordResult(isServed,sent,now){
-this.#unservedSince=isServed?void 0:this.#unservedSince??sent;if(this.#unservedSince!==void 0&&now-this.#unservedSince>=RECONNECT_INTERVAL)this.retire()}retire(){
-this.#isRetired=true;if(!this.#isBusy)this.destroy()}destroy(){clearTimeout3(this.#timer);this.#connection.destroy()}async#onTimer(){this.#idlePeriods++;await import_promises.scheduler.
-yield();if(this.#idlePeriods===0)return;if(this.#isBusy)this.#onTimeout();else if(this.isReady&&this.#idlePeriods<MAX_IDLE_PERIODS)this.#timer.refresh();else this.
-destroy()}};var MAX_CONNECTIONS=8;var OFFER_TIMEOUT=5e3;var FAILURE_PAUSE=5e3;var MIN_OFFERS=8;var DirectPool=class{proxy=0;#settings;#clock;#connections=[];#offers=0;#offeredUntil=0;#pausedUntil=0;constructor(settings,clock){
+()=>this.#onTimer(),CALL_TIMEOUT).unref()}get isOpen(){return this.#connection.isOpen}get hasConnected(){return this.#connection.hasConnected}get isBusy(){return this.#isBusy}get isReady(){
+return!this.#isBusy&&this.hasConnected&&this.isOpen}post(path,token,body,isRelease,onOutcome){this.#isBusy=true;this.#idlePeriods=0;this.#timer.refresh();const exchange=this.#connection.
+send(this.#encoder.prepare(path,token,body,PROXY_TIMEOUT,extraHeaders(path)),outcome=>{this.#isBusy=false;if(this.#isRetired)this.destroy();onOutcome(outcome)});
+exchange.isRelease=isRelease;this.#onTimeout=()=>{exchange.close(CALL_TIMEOUT);onOutcome(withFailureDetails(new import_error_classes.Unavailable("the request ti\
+med out"),{isTimeout:true}))}}recordResult(isServed,sent,now){this.#unservedSince=isServed?void 0:this.#unservedSince??sent;if(this.#unservedSince!==void 0&&now-
+this.#unservedSince>=RECONNECT_INTERVAL)this.retire()}retire(){this.#isRetired=true;if(!this.#isBusy)this.destroy()}destroy(){clearTimeout3(this.#timer);this.#connection.
+destroy()}async#onTimer(){this.#idlePeriods++;await import_promises.scheduler.yield();if(this.#idlePeriods===0)return;if(this.#isBusy)this.#onTimeout();else if(this.
+isReady&&this.#idlePeriods<MAX_IDLE_PERIODS)this.#timer.refresh();else this.destroy()}};var MAX_CONNECTIONS=8;var OFFER_TIMEOUT=5e3;var FAILURE_PAUSE=5e3;var MIN_OFFERS=8;var DirectPool=class{proxy=0;#settings;#clock;#connections=[];#offers=0;#offeredUntil=0;#pausedUntil=0;constructor(settings,clock){
 this.#settings=settings;this.#clock=clock}offer(proxy){const now=this.#clock.now();if(now<this.#pausedUntil)return;const wasIdle=now>this.#offeredUntil&&!this.#connections.
 some(({isOpen})=>isOpen);if(wasIdle||proxy!==this.proxy)this.#reset();this.proxy=proxy;this.#offers++;this.#offeredUntil=now+OFFER_TIMEOUT}pause(){this.#pausedUntil=
 this.#clock.now()+FAILURE_PAUSE;this.#reset()}find(){if(this.#offers<MIN_OFFERS||this.#clock.now()>this.#offeredUntil)return void 0;const ready=this.#connections.
@@ -216,44 +223,46 @@ ease"],message:calls[0].request};const items=calls.map(call=>"spec"in call?{acqu
 function decode(calls,outcome,token){if(!("status"in outcome))return calls.map(()=>outcome instanceof Error?outcome:new Error(String(outcome)));const requests=calls.
 map(({request})=>request);try{if(isSingle(calls))return[decodeResponse(outcome,requests,token)];const{results}=decodeBatchResponse(outcome,requests,token);return calls.
 map((call,index)=>results[index]instanceof Error?results[index]:results[index][kind(call)]??{mustQueue:results[index].mustQueue})}catch(error){const isRejected=!isSingle(
-calls)&&(error instanceof import_error_classes.Invalid||failureDetails(error).isMethodRejected);return isRejected?void 0:calls.map(()=>error)}}var DirectCalls=class{#clock;#tokenFile;#owner;#unsent;#inFlight=new Set;#page=newLeasePage();#nextIndex=0;#isClosed=false;#onDrained=()=>{};constructor(settings,clock,owner){
+calls)&&(error instanceof import_error_classes.Invalid||failureDetails(error).isMethodRejected);return isRejected?void 0:calls.map(()=>error)}}var DirectCalls=class{#clock;#tokenFile;#owner;#unsent;#inFlight=new Set;#overdue=new Set;#page=newLeasePage();#nextIndex=0;#isClosed=false;#onDrained=()=>{};constructor(settings,clock,owner){
 this.pool=new DirectPool(settings,clock);this.#clock=clock;this.#tokenFile=settings.credentials.tokenFile;this.#owner=owner}acquire(id2,spec){const batch=this.#openBatch();
 if(!batch)return this.#owner.postAcquire(id2,spec);const call={id:id2,request:firstRequest(spec,newRequestId()),spec,startedAt:0};if(spec.wait>0){call.request.wait=
 formatDuration(Math.min(Math.ceil(spec.wait),MAX_REQUEST_WAIT));call.startedAt=this.#clock.now()}this.#add(batch,call)}release(task,lease){const batch=advance(lease,
 STATE.releaseQueued)&&this.#openBatch();if(batch&&batch.proxy===lease.proxy)this.#add(batch,{id:task.id,request:{lockId:lease.lockId},lease,task});else this.#owner.
 post(task)}flush(){const batch=this.#unsent;if(!batch)return;this.#unsent=void 0;const token=this.#readToken();batch.calls=batch.calls.filter(call=>{const canSend=batch.
 connection.isReady&&("spec"in call||advance(call.lease,STATE.releaseSent));if(!canSend)this.#handOver(call);return canSend});if(batch.calls.length===0)return;const{
-path,message}=encode(batch.calls);const sent=this.#clock.now();this.#inFlight.add(batch);batch.connection.post(path,token,JSON.stringify(message),outcome=>{const results=decode(
-batch.calls,outcome,token);batch.connection.recordResult(!results?.every(mustQueue),sent,this.#clock.now());if(this.#inFlight.delete(batch))this.#deliver(batch,
-sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===0)this.#onDrained()})}async close(){if(this.#isClosed)return;this.#isClosed=true;
-this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)if("spec"in call)this.#withdraw(call,proxy)}if(this.#inFlight.size>
-0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{connection,calls,proxy}of this.#inFlight){connection.destroy();
-for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.clear()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;
-const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.size===0)nextTick(()=>this.flush());import_promises2.scheduler.yield().then(()=>this.
-flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){try{
-return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({calls,proxy},sent,results){if(this.#nextIndex+calls.length>
-LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];const grants=[];calls.forEach((call,index)=>{const result=results?.[index];
-if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(
-call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.
-id);grants.push(grant)});if(ids.length===0)return;const announcement={ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;
-this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof
-Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});
-if(isHeldByCopy(response))return this.#handOver(call,{proxy,mayHaveRun:true,isHeldByCopy:true});const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{
-if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,response.contended))});grant=parseGrant(this.#clock,sent,response.
-granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,slot,expiry}=grant;const index=this.#nextIndex++;const direct={
-lockId,proxy,states:this.#page.states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.
-floor(expiry),true]}const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,index});this.#owner.settle(call.id,{response:{name,token,slot,
-deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&
-outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});if(!advance(call.lease,STATE.released))this.#handOver(call);
-this.#owner.settle(call.id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){const details=failureDetails(error);if("spec"in
-call&&call.spec.isFixed&&details.field==="ttl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="spec"in call?!details.isResponse:!details.
-isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){this.pool.pause();this.#handOver(
-call,first)}#handOver(call,first){if("lease"in call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.min(this.#clock.now()-
-call.startedAt,call.spec.wait);this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({spec,request},proxy,response){
-this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
-return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
-watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs).on("uncaughtExceptionMonitor",recordUncaughtException);hooks.
-add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs).off("uncaughtExceptionMonitor",recordUncaughtException)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
+path,message}=encode(batch.calls);const sent=this.#clock.now();this.#inFlight.add(batch);const isRelease=batch.calls.every(call=>"lease"in call);batch.connection.
+post(path,token,JSON.stringify(message),isRelease,outcome=>{if(batch.connection.isBusy)this.#overdue.add(batch.connection);else this.#overdue.delete(batch.connection);
+const results=decode(batch.calls,outcome,token);batch.connection.recordResult(!results?.every(mustQueue),sent,this.#clock.now());if(this.#inFlight.delete(batch))
+this.#deliver(batch,sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===0)this.#onDrained()})}async close(){if(this.#isClosed)return;
+this.#isClosed=true;this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)if("spec"in call)this.#withdraw(call,proxy)}
+if(this.#inFlight.size>0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{connection,calls,proxy}of this.#inFlight){
+connection.destroy();for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.clear();for(const connection of this.#overdue)
+connection.destroy()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.
+size===0)nextTick(()=>this.flush());import_promises2.scheduler.yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({
+calls},call){if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();
+return void 0}}#deliver({calls,proxy},sent,results){if(this.#nextIndex+calls.length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;
+const ids=[];const grants=[];calls.forEach((call,index)=>{const result=results?.[index];if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof
+Error)return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);
+const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.id);grants.push(grant)});if(ids.length===0)return;const announcement={
+ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){
+results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){
+if(response.mustQueue)return this.#handOver(call,{proxy,mayHaveRun:false});if(isHeldByCopy(response))return this.#handOver(call,{proxy,mayHaveRun:true,isHeldByCopy:true});
+const{name,firstTtl:ttl,notice,isFixed}=call.spec;let grant;try{if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,
+response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,
+slot,expiry}=grant;const index=this.#nextIndex++;const direct={lockId,proxy,states:this.#page.states,index};if(isFixed){this.#owner.settle(call.id,{response:{token,
+validUntil:expiry,direct}});return[name,lockId,ttl,notice,Math.floor(expiry),true]}const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,
+index});this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){
+const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});
+if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){
+const details=failureDetails(error);if("spec"in call&&call.spec.isFixed&&details.field==="ttl")return this.#handOver(call,{proxy,mayHaveRun:false});const mayHaveRun="\
+spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){
+this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in call)return this.#owner.post({...call.task,first});if(this.#isClosed)return;const waited=Math.
+min(this.#clock.now()-call.startedAt,call.spec.wait);this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId,waited})}#withdraw({
+spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var EXIT_TIMEOUT=CLEANUP_TIMEOUT+500;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(
+new SharedArrayBuffer(4));hook(done);return done});const deadline=process.uptime()*1e3+EXIT_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-
+process.uptime()*1e3))}function onProcessExit(hook){watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs).on("u\
+ncaughtExceptionMonitor",recordUncaughtException);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",
+interruptRunningJobs).off("uncaughtExceptionMonitor",recordUncaughtException)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
 this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.#isShared=Boolean(spec.shared);this.#periodEnd=
 spec.atMostEvery?Date.now()+spec.atMostEvery:0}get signal(){return this.#loss.signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)
 this.lose("it expired");return!this.#isLost}get loss(){return!this.isValid&&this.#isLost?this.signal.reason:void 0}get hasUndecidedPeriod(){return this.#periodEnd>
@@ -298,37 +307,38 @@ this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch
 await this.#keepAliveUntil(drained);flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];const stopped=this.#stopAfter(
 undecided);if(undecided.length===0)await stopped}async#keepAliveUntil(promise){const call=this.#expect(++this.#lastId,"wait",identity);await promise;call.settle(
 {})}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.values()].map(({settled})=>settled));
-await this.#worker?.terminate()}async#startLease(id2,task,spec,lockId){this.#prepareWorker();const cell=this.#postAcquire(id2,task,spec,lockId);const call=this.#expectLease(
-id2,task,spec);call.cell=cell;if(call.name)this.#namesAtWorker.set(call.name,id2);return unwrap(await call.settled)}#postAcquire(id2,task,spec,lockId,first){const cell=nextCell(
-this.#lastCell);const message={id:id2,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(first)message.first=first;if(cell.index===0)
-message.page=cell.page;this.#post(message);return this.#lastCell=cell}#expectLease(id2,task,spec){const call=this.#expect(id2,task,response=>{if(response.offeredProxy!==
-void 0)this.#direct?.pool.offer(response.offeredProxy);const deadline=call.cell?new Deadline(this.#clock,spec.notice,call.cell):response.deadline;const hasOneName=task===
-"lock"&&!spec.and?.length&&!spec.subtree;return this.#addLease(id2,spec,deadline,hasOneName?spec.name:ANY_NAME,response)});if(spec.wait>0)call.name=spec.name;return call}async#release(lease,name,failed,deadline,direct){
-if(!this.#leases.delete(lease))return false;const validUntil=deadline.isLost?null:deadline.end;return unwrap(await this.#startRelease(lease,name,failed,validUntil,
-direct))}#startRelease(lease,name,failed,validUntil,direct){const task={id:++this.#lastId,task:"release",lease,failed:Boolean(failed),validUntil};const call=this.#expect(
-task.id,task.task,identity);call.name=name;if(direct&&this.#direct&&validUntil!==null)this.#direct.release(task,direct);else this.#post(task);return call.settled}async#call(message){
-message.id=++this.#lastId;this.#prepareWorker();this.#post(message);return unwrap(await this.#expect(message.id,message.task,identity).settled)}#prepareWorker(){
-this.#worker??=this.#start();this.#direct?.flush()}#post(message){const name=this.#calls.get(message.id)?.name;if(name)this.#namesAtWorker.set(name,message.id);
-this.#worker?.postMessage(message)}#expect(id2,task,convert){if(this.#calls.size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{
-settle=outcome=>{this.#calls.delete(id2);if(call.name&&this.#namesAtWorker.get(call.name)===id2)this.#namesAtWorker.delete(call.name);if(this.#calls.size===0)this.#worker?.
-unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});const call={task,settle,settled,cell:void 0,name:void 0};this.#calls.
-set(id2,call);return call}#cancel(id2,reason){const call=this.#calls.get(id2);if(!call)return;this.#worker?.postMessage({cancel:id2});call.settle({thrown:reason})}#cancelAll(){
-for(const[id2,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id2,closedError())}#addLease(id2,spec,deadline,releasedName,{name,token,slot,
-direct}){const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>this.#release(id2,releasedName,failed,deadline,direct),detach:async()=>this.#leases.
-delete(id2)&&this.#call({task:"detach",lease:id2}),downgrade:()=>{direct=void 0;return this.#call({task:"downgrade",lease:id2})}});this.#leases.set(id2,lease);return lease}#start(){
-const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});this.#direct=new DirectCalls(this.#settings,this.#clock,{settle:(id2,outcome)=>this.#calls.
-get(id2)?.settle(outcome),post:message=>this.#post(message),postAcquire:(id2,spec,first)=>{const call=this.#calls.get(id2);if(!call)return;if(spec.isFixed)this.#post(
-{id:id2,task:"lockFixed",spec,first});else call.cell=this.#postAcquire(id2,"lock",spec,void 0,first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);
-this.#direct?.abort();for(const[id2,{task}]of this.#calls)if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id2});worker.postMessage({task:"flush",
-done})});let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(messages))
-this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(
-reason)});worker.unref();return worker}#onMessage(message){if(message.hasProxyFailed)return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(
-message);const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.
-renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({
-id:id2,lost,isReleased}){const observer=this.#fixedLeases.get(id2);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id2))observer?.onEnded()}async#reportRenewalError(error,{
-name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#direct?.abort();this.#worker=this.#direct=this.#lastCell=
-void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
-reason)});for(const lease of leases)lease.lose(reason);for(const id2 of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id:id2,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
+if(this.#worker)await this.#call({task:"disconnect"}).catch(()=>{});await this.#worker?.terminate()}async#startLease(id2,task,spec,lockId){this.#prepareWorker();
+const cell=this.#postAcquire(id2,task,spec,lockId);const call=this.#expectLease(id2,task,spec);call.cell=cell;if(call.name)this.#namesAtWorker.set(call.name,id2);
+return unwrap(await call.settled)}#postAcquire(id2,task,spec,lockId,first){const cell=nextCell(this.#lastCell);const message={id:id2,task,spec:packSpec(spec),index:cell.
+index};if(lockId)message.lockId=lockId;if(first)message.first=first;if(cell.index===0)message.page=cell.page;this.#post(message);return this.#lastCell=cell}#expectLease(id2,task,spec){
+const call=this.#expect(id2,task,response=>{if(response.offeredProxy!==void 0)this.#direct?.pool.offer(response.offeredProxy);const deadline=call.cell?new Deadline(
+this.#clock,spec.notice,call.cell):response.deadline;const hasOneName=task==="lock"&&!spec.and?.length&&!spec.subtree;return this.#addLease(id2,spec,deadline,hasOneName?
+spec.name:ANY_NAME,response)});if(spec.wait>0)call.name=spec.name;return call}async#release(lease,name,failed,deadline,direct){if(!this.#leases.delete(lease))return false;
+const validUntil=deadline.isLost?null:deadline.end;return unwrap(await this.#startRelease(lease,name,failed,validUntil,direct))}#startRelease(lease,name,failed,validUntil,direct){
+const task={id:++this.#lastId,task:"release",lease,failed:Boolean(failed),validUntil};const call=this.#expect(task.id,task.task,identity);call.name=name;if(direct&&
+this.#direct&&validUntil!==null)this.#direct.release(task,direct);else this.#post(task);return call.settled}async#call(message){message.id=++this.#lastId;this.#prepareWorker();
+this.#post(message);return unwrap(await this.#expect(message.id,message.task,identity).settled)}#prepareWorker(){this.#worker??=this.#start();this.#direct?.flush()}#post(message){
+const name=this.#calls.get(message.id)?.name;if(name)this.#namesAtWorker.set(name,message.id);this.#worker?.postMessage(message)}#expect(id2,task,convert){if(this.#calls.
+size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id2);if(call.name&&this.#namesAtWorker.
+get(call.name)===id2)this.#namesAtWorker.delete(call.name);if(this.#calls.size===0)this.#worker?.unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(
+outcome.response)})}});const call={task,settle,settled,cell:void 0,name:void 0};this.#calls.set(id2,call);return call}#cancel(id2,reason){const call=this.#calls.
+get(id2);if(!call)return;this.#worker?.postMessage({cancel:id2});call.settle({thrown:reason})}#cancelAll(){for(const[id2,{task}]of this.#calls)if(CANCELLABLE_TASKS.
+includes(task))this.#cancel(id2,closedError())}#addLease(id2,spec,deadline,releasedName,{name,token,slot,direct}){const lease=new HeldLock(spec,{name,token,slot,
+deadline,release:failed=>this.#release(id2,releasedName,failed,deadline,direct),detach:async()=>this.#leases.delete(id2)&&this.#call({task:"detach",lease:id2}),
+downgrade:()=>{direct=void 0;return this.#call({task:"downgrade",lease:id2})}});this.#leases.set(id2,lease);return lease}#start(){const timeCell=newTimeCell();const worker=startWorker(
+{...this.#settings,timeCell});this.#direct=new DirectCalls(this.#settings,this.#clock,{settle:(id2,outcome)=>this.#calls.get(id2)?.settle(outcome),post:message=>this.#post(
+message),postAcquire:(id2,spec,first)=>{const call=this.#calls.get(id2);if(!call)return;if(spec.isFixed)this.#post({id:id2,task:"lockFixed",spec,first});else call.
+cell=this.#postAcquire(id2,"lock",spec,void 0,first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);this.#direct?.abort();for(const[id2,{task}]of this.#calls)
+if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id2});worker.postMessage({task:"flush",done})});let reason="the client was closed";worker.on("me\
+ssage",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{
+reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){
+if(message.hasProxyFailed)return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(message);const lease=this.#leases.
+get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
+message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({id:id2,lost,isReleased}){const observer=this.#fixedLeases.
+get(id2);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id2))observer?.onEnded()}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
+deserializeError(error),{name,validFor})}#onExit(reason){this.#direct?.abort();this.#worker=this.#direct=this.#lastCell=void 0;const leases=[...this.#leases.values()];
+this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.
+lose(reason);for(const id2 of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id:id2,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
 aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))
 throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);
 checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(

@@ -58,14 +58,14 @@ await new Promise(enter=>this.#back.push(enter));try{return await work()}finally
 this.#back.splice(0).reverse();if(this.#free>=0&&this.#front.length>0)this.#front.pop()?.();else this.#free++}removePermit(){this.#free--}};var isFinal=error=>[
 import_error_classes.Invalid,import_error_classes.Lost,import_error_classes.NotAllowed].some(kind=>error instanceof kind);var describeFailure=(proxy,error)=>\`\${sanitize(
 proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{onFailure=()=>{};#all;#clock;#index=0;constructor(all,clock2){this.#all=all;this.#clock=clock2;
-for(const proxy of all)proxy.alternatives=all.filter(other=>other!==proxy)}get size(){return this.#all.length}at(index){return this.#all[index]}get currentIndex(){
-return this.#index}get current(){return this.#all[this.#index]}markFailed(proxy){this.onFailure();if(this.current===proxy)this.#index=(this.#index+1)%this.#all.
-length}async retry(attempt,{semaphore,first,until,cancellation,previous}){let errors;for(let failures2=0;;){let proxy=this.current;try{if(previous?.failure){proxy=
-this.at(previous.proxy);throw proxy.adoptFailure(previous.failure)}return await semaphore.run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attempt(
-proxy)})}catch(error){previous=void 0;if(cancellation?.isCancelled||isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?
-proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.
-length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy completed the request in time: \${[...errors.
-values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs2=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
+for(const proxy of all)proxy.alternatives=all.filter(other=>other!==proxy)}resetUnanswered(){for(const proxy of this.#all)proxy.resetUnanswered()}get size(){return this.#all.
+length}at(index){return this.#all[index]}get currentIndex(){return this.#index}get current(){return this.#all[this.#index]}markFailed(proxy){this.onFailure();if(this.
+current===proxy)this.#index=(this.#index+1)%this.#all.length}async retry(attempt,{semaphore,first,until,cancellation,previous}){let errors;for(let failures2=0;;){
+let proxy=this.current;try{if(previous?.failure){proxy=this.at(previous.proxy);throw proxy.adoptFailure(previous.failure)}return await semaphore.run(()=>{cancellation?.
+throwIfCancelled();proxy=first??this.current;return attempt(proxy)})}catch(error){previous=void 0;if(cancellation?.isCancelled||isFinal(error))throw error;const{
+isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,describeFailure(
+proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(
+\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs2=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var contexts=new WeakMap;
 function tlsContext(credentials2){const{caFile,certFile,keyFile}=credentials2;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs2.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials2);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
@@ -97,33 +97,39 @@ sfer encoding");this.#state="chunkSize"}else{if(length!==void 0&&!/^\\d{1,15}$/.
 length??Infinity);this.#state=length===void 0?"untilClose":"body"}}};function parseHeaders(head){const text=head.toLowerCase();const headers={contentType:void 0,
 length:void 0,encoding:void 0,connection:""};for(let match;match=USED_HEADER.exec(text);){const value=match[2].trim();if(match[1]==="content-type")headers.contentType=
 value;else if(match[1]==="connection")headers.connection+=\`,\${value}\`;else if(match[1]==="content-length")headers.length=headers.length===void 0?value:\`\${headers.
-length},\${value}\`;else headers.encoding=headers.encoding===void 0?value:\`\${headers.encoding},\${value}\`}return headers}var import_node_dns=__toESM(require("node:dns"),1);var import_node_net=require("node:net");var MAX_JOIN_AGE=500;var REFRESH_TIMEOUT=100;var pending=new Map;var lastAnswers=new Map;
-var unresolved=new Set;function registerHost(host){if(!(0,import_node_net.isIP)(host))unresolved.add(host)}async function refresh(host,options){const started=performance.
-now();const latest=pending.get(host);if(latest&&started-latest.started<MAX_JOIN_AGE)return latest.answer;const answer=new Promise(resolve=>import_node_dns.default.
-lookup(host,options,(...result2)=>resolve(result2)));pending.set(host,{started,answer});unresolved.delete(host);const result=await answer;if(pending.get(host)?.
-answer===answer)pending.delete(host);if(!result[0])lastAnswers.set(host,result);return result}async function resolveHost(host,options){const refreshed=refresh(host,
-options);for(const other of unresolved)refresh(other,options).catch(()=>{});if(!lastAnswers.has(host))return refreshed;await Promise.race([refreshed,new Promise(
-resolve=>setTimeout(resolve,REFRESH_TIMEOUT).unref())]);return lastAnswers.get(host)??refreshed}function sharedLookup(host,options,callback){resolveHost(host,options).
-then(answer=>callback(...answer),error=>callback(error,[]))}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
-target,isEncrypted},credentials2,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net2.default.connect(options);const servername=credentials2.
-serverName||("host"in target&&!import_node_net2.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,secureContext:tlsContext(
-credentials2),servername})}function nameMismatch(socket,{target,isEncrypted},{serverName}){if(!process.versions.bun||!isEncrypted||!("host"in target))return void 0;
-return import_node_tls2.default.checkServerIdentity(serverName||target.host,socket.getPeerCertificate())}var closedEarlyError=()=>Object.assign(new Error("the c\\
-onnection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.now();#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
-this.#onIdle=onIdle;const callback=(size,buffer)=>{this.#receive(buffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,
-callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{const error=nameMismatch(
-this.#socket,route2,credentials2);if(error)return this.#finish(error,false);this.#isConnected=true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.
-parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),
-false))}get isOpen(){return!this.#socket.destroyed}get hasConnected(){return this.#isConnected}get isReused(){return this.#isReused}send(encode,onOutcome){const exchange={
-isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)this.#write();
-return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.encode())}#halfClose(exchange,readFor){
-if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();this.#closeTimer=(0,import_node_timers.setTimeout)(
-()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;try{outcome=parser.push(bytes)}catch(error){
-return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(new Error("the idle connection tim\\
-ed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.writableLength===0)}}#finish(outcome,isReusable){
-const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&
-current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{(0,import_node_timers.clearTimeout)(this.#closeTimer);this.destroy()}
-current?.onOutcome(outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(\`the \${what} must consist of printable ASCII without spaces\`)}var RequestEncoder=class{#fixedHead;constructor(authority){
+length},\${value}\`;else headers.encoding=headers.encoding===void 0?value:\`\${headers.encoding},\${value}\`}return headers}var import_node_dns=__toESM(require("node:dns"),1);var import_node_net=require("node:net");var MAX_JOIN_AGE=500;var REFRESH_TIMEOUT=100;var OPTIONS={all:true,hints:process.
+platform==="win32"?0:import_node_dns.default.ADDRCONFIG};var pending=new Map;var lastAnswers=new Map;var unresolved=new Set;function registerHost(host){if(!(0,import_node_net.isIP)(
+host))unresolved.add(host)}function lookUpRegisteredHosts(){for(const host of unresolved)refresh(host).catch(()=>{});unresolved.clear()}var awaitsFirstAnswer=host=>pending.
+has(host)&&!lastAnswers.has(host);async function refresh(host){const started=performance.now();const latest=pending.get(host);if(latest&&started-latest.started<
+MAX_JOIN_AGE)return latest.answer;const answer=new Promise((resolve,reject)=>import_node_dns.default.lookup(host,OPTIONS,(error,addresses)=>{if(error)return reject(
+Object.assign(new Error(\`the DNS lookup failed: \${error.message}\`),{code:error.code}));lastAnswers.set(host,addresses);resolve(addresses)}));pending.set(host,{started,
+answer});try{return await answer}finally{if(pending.get(host)?.answer===answer)pending.delete(host)}}async function resolveHost(host){const refreshed=refresh(host);
+if(!lastAnswers.has(host))return refreshed;await Promise.race([refreshed.catch(()=>{}),new Promise(resolve=>setTimeout(resolve,REFRESH_TIMEOUT).unref())]);return lastAnswers.
+get(host)??refreshed}function sharedLookup(host,{all},callback){resolveHost(host).then(addresses=>{if(all)callback(null,addresses);else callback(null,addresses[0].
+address,addresses[0].family)},error=>callback(error,[]))}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function startTls(socket,{
+target},{serverName},secureContext){const host="host"in target?target.host:"";return import_node_tls2.default.connect({socket,host,secureContext,servername:serverName||
+(import_node_net2.default.isIP(host)?void 0:host)})}function nameMismatch(socket,{target,isEncrypted},{serverName}){if(!process.versions.bun||!isEncrypted||!("h\\
+ost"in target))return void 0;return import_node_tls2.default.checkServerIdentity(serverName||target.host,socket.getPeerCertificate())}var closedEarlyError=()=>Object.
+assign(new Error("the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.now();#socket;#plain;#isTcp;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle,onClose){
+this.#onIdle=onIdle;this.#isTcp="host"in route2.target;const secureContext=route2.isEncrypted?tlsContext(credentials2):void 0;const callback=(size,buffer)=>{this.#receive(
+buffer.toString("latin1",0,size));return true};const onread=secureContext?void 0:{buffer:readBuffer,callback};lookUpRegisteredHosts();this.#socket=this.#plain=import_node_net2.default.
+connect({...route2.target,onread,lookup:sharedLookup});this.#plain.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY);this.#listen();this.#plain.once("clos\\
+e",()=>onClose?.(this));this.#plain.once("connect",()=>{if(!secureContext)return this.#onConnected();this.#socket=startTls(this.#plain,route2,credentials2,secureContext);
+this.#listen();this.#socket.on("data",bytes=>callback(bytes.length,bytes));this.#socket.once("secureConnect",()=>{const error=nameMismatch(this.#socket,route2,credentials2);
+if(error)this.#finish(error,false);else this.#onConnected()})})}get isOpen(){return!this.#socket.destroyed}get hasConnected(){return this.#isConnected}get isReused(){
+return this.#isReused}send(encode,onOutcome){const exchange={isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,
+onOutcome};if(this.#isConnected)this.#write();return exchange}get needsReset(){const exchange=this.#current?.exchange;return exchange!==void 0&&exchange.isSent&&
+!exchange.isRelease}destroy(){const{writableEnded,writableFinished,writableLength}=this.#socket;const isHalfClosing=writableEnded&&!writableFinished&&writableLength===
+0;if(this.needsReset&&this.#isTcp&&!this.#plain.destroyed&&!isHalfClosing)this.#plain.resetAndDestroy();this.#socket.destroy()}#listen(){this.#socket.unref();this.#socket.
+on("end",()=>this.#finish(this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.on("clo\\
+se",()=>this.#current&&this.#finish(closedEarlyError(),false))}#onConnected(){this.#isConnected=true;this.#write()}#write(){if(!this.#current)return;this.#current.
+exchange.isSent=true;this.#socket.write(this.#current.encode())}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.
+isSent||readFor===0)return this.destroy();this.#socket.end();this.#closeTimer=(0,import_node_timers.setTimeout)(()=>this.destroy(),readFor).unref()}#receive(bytes){
+if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(outcome?.
+status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){
+this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=
+void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===
+0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{(0,import_node_timers.clearTimeout)(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(\`the \${what} must consist of printable ASCII without spaces\`)}var RequestEncoder=class{#fixedHead;constructor(authority){
 this.#fixedHead=\` HTTP/1.1\\r
 host: \${checkPrintable("host",authority)}\\r
 content-type: application/json\\r
@@ -132,47 +138,50 @@ content-type: application/json\\r
 \`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;return()=>{const text=typeof body==="string"?body:body();
 return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
 \\r
-\${text}\`}}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;var RECONNECT_INTERVAL=1e3;var HttpPool=class{#route;#credentials;#encoder;#idle=[];#checks=0;#idleCheck;#lastTurn=Promise.
+\${text}\`}}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;var RECONNECT_INTERVAL=1e3;var HttpPool=class{#route;#credentials;#encoder;#open=new Set;#idle=[];#checks=0;#idleCheck;#lastTurn=Promise.
 resolve();#suspectUntil=-Infinity;#lastFailedConnect=-Infinity;constructor(address,credentials2){this.address=address;this.#route=route(address);if("host"in this.#route.
 target)registerHost(this.#route.target.host);this.#credentials=credentials2;this.#encoder=new RequestEncoder(this.#route.authority)}post(path,token,body,onOutcome,proxyTimeout,headers=""){
 const encode=this.#encoder.prepare(path,token,body,proxyTimeout,headers);const connection=this.#takeConnection();const exchange=connection.send(encode,connection.
 isReused?onOutcome:outcome=>{this.#onFirstOutcome(outcome);onOutcome(outcome)});exchange.isReplacement=!connection.isReused&&this.hasIdleConnection;return exchange}get hasIdleConnection(){
-return this.#idle.length>0}markSuspect(){this.#suspectUntil=performance.now()}onTimeout({isReplacement,isSent}){if(isReplacement)return this.#keepSuspects();if(isSent)
-for(const{connection}of this.#idle.splice(0))connection.destroy()}#keepSuspects(){this.#suspectUntil=-Infinity;this.#lastFailedConnect=performance.now()}#onFirstOutcome(outcome){
+return this.#idle.length>0}get isLookingUp(){return"host"in this.#route.target&&awaitsFirstAnswer(this.#route.target.host)}resetUnanswered(){for(const connection of this.#open)
+if(connection.needsReset)connection.destroy()}markSuspect(){this.#suspectUntil=performance.now()}onTimeout({isReplacement,isSent}){if(isReplacement)return this.#keepSuspects();
+if(isSent)for(const{connection}of this.#idle.splice(0))connection.destroy()}#keepSuspects(){this.#suspectUntil=-Infinity;this.#lastFailedConnect=performance.now()}#onFirstOutcome(outcome){
 if(outcome instanceof Error)return this.#keepSuspects();for(const{connection}of this.#idle)if(this.#needsReplacement(connection))connection.destroy()}#needsReplacement({
 openedAt}){return openedAt<=this.#suspectUntil&&performance.now()-Math.max(openedAt,this.#lastFailedConnect)>=RECONNECT_INTERVAL}#nextIdle(){while(this.#idle.at(
 -1)?.connection.isOpen===false)this.#idle.pop();const connection=this.#idle.at(-1)?.connection;return connection&&!this.#needsReplacement(connection)?connection:
 void 0}pace(){if(this.#route.isEncrypted&&!this.#nextIdle())return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
-const idle=this.#nextIdle();if(idle){this.#idle.pop();return idle}return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.push({connection,
-since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/
-IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);
-if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var PROXY_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="/r\\
-edlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var METHOD_PATHS={
-Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
-/redlock.v1.LockService/Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var extraHeaders=path=>path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"";var decodeHealthResponse=response=>{
-if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(response,[]);return{isNotServing:response.text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(
-result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
+const idle=this.#nextIdle();if(idle){this.#idle.pop();return idle}const opened=new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.push({connection,
+since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()},connection=>this.#open.delete(connection));this.#open.
+add(opened);return opened}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)
+connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=
+void 0}};var CALL_TIMEOUT=2e3;var PROXY_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var LOOKUP_TIMED_OUT="the DNS lookup timed out";var HEALTH_PATH="/grpc.\\
+health.v1.Health/Check";var RENEW_BATCH_PATH="/redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="\\
+redlock-single-group: 1\\r\\n";var METHOD_PATHS={Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",
+Release:"/redlock.v1.LockService/Release",Renew:"/redlock.v1.LockService/Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var extraHeaders=path=>path===CALL_BATCH_PATH?
+SINGLE_GROUP_HEADER:"";var decodeHealthResponse=response=>{if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(response,[]);return{isNotServing:response.
+text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
 METHOD_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}adoptFailure({
 error,details}){if(details.isTimeout)this.#pool.onTimeout({isSent:true});if(details.isUnavailable)this.#pool.markSuspect();return withFailureDetails(deserializeError(
-error),details)}pace(){return this.#pool.pace()}renewBatch(renewals,options){return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(
-response,renewals,token),options)}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{onUnanswered})}#send(path,message,decode,{
-timeout=CALL_TIMEOUT,isWaiting=false,cancellation,onStart,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&
-path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;
-const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;const response=decode(
-outcome,token);if(Array.isArray(response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(
-error))this.#pool.markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},isWaiting?
-void 0:PROXY_TIMEOUT,extraHeaders(path));const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=
-void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.
-now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>{this.#pool.onTimeout(
-exchange);fail(new import_error_classes.Unavailable("the request timed out"))},timeout);onStart?.(()=>this.#pool.onTimeout(exchange));if(cancellation)cancellation.
-onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;
-while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];const problem=waiting.length>0&&await this.#findReasonToLeave();
-if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(problem))}this.#isCheckingHealth=false}async#findReasonToLeave(){const health=await this.#checkHealth();
-if(health==="silent")return"the proxy did not respond to a health check";if(health==="serving")return void 0;for(const other of this.alternatives){if(await other.#checkHealth()===
-"serving")return"the proxy has no quorum or is shutting down"}return void 0}async#checkHealth(){try{const{response}=await this.#send(HEALTH_PATH,{service:"redlo\\
-ck.v1.LockService"},decodeHealthResponse);return response.isNotServing?"notServing":"serving"}catch(error){const{isResponse,isStaleConnection}=failureDetails(error);
-if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0,onNotHeld},previous){const lane=batcher2.
+error),details)}resetUnanswered(){this.#pool.resetUnanswered()}pace(){return this.#pool.pace()}renewBatch(renewals,options){return this.#send(RENEW_BATCH_PATH,{
+renewals},(response,token)=>decodeBatchResponse(response,renewals,token),options)}callBatch(encode,decode,options){return this.#send(CALL_BATCH_PATH,encode,decode,
+options)}#send(path,message,decode,{timeout=CALL_TIMEOUT,isWaiting=false,isRelease,cancellation,onStart,onUnanswered}={}){return new Promise((resolve,reject)=>{
+cancellation?.throwIfCancelled();const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message==="function"?message:
+JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();
+try{if(outcome instanceof Error)throw outcome;const response=decode(outcome,token);if(Array.isArray(response.results)&&response.results.every(isUnavailable))this.#pool.
+markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(error))this.#pool.markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)
+onUnanswered?.(Promise.reject(error));reject(error)}},isWaiting?void 0:PROXY_TIMEOUT,extraHeaders(path));exchange.isRelease=isRelease??path===METHOD_PATHS.Release;
+const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(
+fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(path===METHOD_PATHS.Revoke?0:Math.max(sent+timeout-this.#clock.now(),
+CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>{this.#pool.onTimeout(exchange);
+fail(new import_error_classes.Unavailable(this.#pool.isLookingUp?LOOKUP_TIMED_OUT:"the request timed out"))},timeout);onStart?.(()=>this.#pool.onTimeout(exchange));
+if(cancellation)cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){
+this.#isCheckingHealth=true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];const problem=waiting.
+length>0&&await this.#findReasonToLeave();if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(problem))}this.#isCheckingHealth=false}async#findReasonToLeave(){
+const health=await this.#checkHealth();if(health==="silent")return this.#pool.isLookingUp?LOOKUP_TIMED_OUT:"the proxy did not respond to a health check";if(health===
+"serving")return void 0;for(const other of this.alternatives){if(await other.#checkHealth()==="serving")return"the proxy has no quorum or is shutting down"}return void 0}async#checkHealth(){
+try{const{response}=await this.#send(HEALTH_PATH,{service:"redlock.v1.LockService"},decodeHealthResponse);return response.isNotServing?"notServing":"serving"}catch(error){
+const{isResponse,isStaleConnection}=failureDetails(error);if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0,onNotHeld},previous){const lane=batcher2.
 lanes.find(name);const wasHeld=clock2.now()<expiry;let mayHaveReleased=previous?.mayHaveRun??false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();
 let wasSent=false;const onUnanswered=late=>{wasSent=true;late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.
 call(proxy,"Release",message,{onUnanswered},lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCO\\
@@ -197,24 +206,23 @@ for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(proxy
 max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?
 void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};const canBatch=this.#spec.wait===0||this.#spec.isFixed&&wait>0&&this.#attempt===
 1;try{if(isAbandon||!canBatch)return await proxy.call("Acquire",message,options);const reply=await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane);
-if(wait===0||!reply.response.mustQueue)return reply}catch(error){this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.
-proxies.size>1)return false;if(this.#firstSent===void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{
-ttl,atMostEvery}=this.#spec;const message=firstRequest(this.#spec,this.#requestId);message.attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;
-if(isHold)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.
-ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
-const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
-now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.
-includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=
-error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&error instanceof import_error_classes.Invalid){this.#expectsTtlError=false;
-this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; u\\
-pgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#watchLateResponse(proxy,late){const isAnswered=late.
-then(({response})=>{this.#releaseUnwanted(proxy,response);return!isHeldByCopy(response)},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.set(
-proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,
-proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,
-until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>{let{response}=await this.#send(at,true);if(isHeldByCopy(response))({response}=await this.#send(
-at,true));this.#releaseUnwanted(at,response)},options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;
-cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field===
-"holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+if(wait===0||!reply.response.mustQueue)return reply}catch(error){this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){if(this.#wasContended)return false;if(this.#firstSent===
+void 0)return this.#context.proxies.size>1||proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{ttl,atMostEvery}=this.#spec;
+const message=firstRequest(this.#spec,this.#requestId);message.attempt=++this.#attempt;const isHold=this.#ttlError||this.#expectsTtlError;if(isHold)Object.assign(
+message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isHold&&this.#spec.isFixed)delete message.ttl;if(isAbandon)message.
+abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.
+min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)
+delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.
+push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error;this.#context.refusedTtl.record(this.#spec.firstTtl)}else if(this.#expectsTtlError&&
+error instanceof import_error_classes.Invalid){this.#expectsTtlError=false;this.#context.refusedTtl.forget()}else if(message.holdFor&&isLongHoldUnknown(field,error)){
+throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=
+[];throw error}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return!isHeldByCopy(response)},error=>Boolean(
+failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
+const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={
+semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>{let{response}=await this.#send(at,true);if(isHeldByCopy(
+response))({response}=await this.#send(at,true));this.#releaseUnwanted(at,response)},options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{
+cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.
+firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
@@ -241,14 +249,14 @@ if(!call.isPending)return;try{this.#settle(call,await proxy.call(call.method,cal
 const encode=()=>{calls=calls.filter(isPending);for(const call of calls)call.isSent=true;return\`{"calls":[\${calls.map(({json})=>json).join(",")}]}\`};const decode=(response,token)=>decodeBatchResponse(
 response,calls.map(({message})=>message),token);const deliver=({sent,response})=>calls.forEach((call,index)=>{const result=response.results[index];this.#settle(
 call,result instanceof Error?result:{sent,response:result[call.method==="Acquire"?"acquire":"release"]??{mustQueue:result.mustQueue}})});const fail=error=>calls.
-forEach(call=>this.#settle(call,error));let late;try{deliver(await proxy.callBatch(encode,decode,reply=>(late=reply).catch(()=>{})))}catch(caught){const error=caught;
-for(const prefix of failureDetails(error).mixedPrefixes?.split("\\n")??[])this.lanes.add(prefix);if(error instanceof import_error_classes.Invalid||this.#rejections.
-record(proxy,error)){await Promise.all(calls.map(call=>call.isPending?this.#resend(proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)
-this.#interrupt(call,error);late.then(deliver,fail)}else{fail(error)}}}#resend(proxy,call){call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(
-proxy,call)};return call.hasLentPermit?call.lane.permits.run(send):send()}#interrupt(call,error){if(!call.isPending)return;this.#settle(call,error);if(call.isSent)
-call.options.onUnanswered?.(new Promise((resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){if(call.isPending&&call.options.cancellation)
-call.options.cancellation.onCancel=void 0;if(call.isPending&&call.hasLentPermit){call.lane.lentPermits--;call.lane.permits.removePermit()}call.isPending=false;if(outcome instanceof
-Error)call.reject(outcome);else call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
+forEach(call=>this.#settle(call,error));let late;try{const isRelease=calls.every(({method})=>method==="Release");deliver(await proxy.callBatch(encode,decode,{isRelease,
+onUnanswered:reply=>(late=reply).catch(()=>{})}))}catch(caught){const error=caught;for(const prefix of failureDetails(error).mixedPrefixes?.split("\\n")??[])this.
+lanes.add(prefix);if(error instanceof import_error_classes.Invalid||this.#rejections.record(proxy,error)){await Promise.all(calls.map(call=>call.isPending?this.#resend(
+proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)this.#interrupt(call,error);late.then(deliver,fail)}else{fail(error)}}}#resend(proxy,call){
+call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(proxy,call)};return call.hasLentPermit?call.lane.permits.run(send):send()}#interrupt(call,error){
+if(!call.isPending)return;this.#settle(call,error);if(call.isSent)call.options.onUnanswered?.(new Promise((resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){
+if(call.isPending&&call.options.cancellation)call.options.cancellation.onCancel=void 0;if(call.isPending&&call.hasLentPermit){call.lane.lentPermits--;call.lane.
+permits.removePermit()}call.isPending=false;if(outcome instanceof Error)call.reject(outcome);else call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
 (this.#controller??=new AbortController).abort();this.onCancel?.(this.signal.reason)}throwIfCancelled(){if(this.isCancelled)throw this.signal.reason}};var import_promises5=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).
@@ -311,39 +319,39 @@ for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(
 try{const{sent,response}=await proxy.call("Renew",lease.renewal,options);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases,options){
 let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal),options)}catch(error){if(this.#rejections.record(proxy,error))return"rejected";for(const lease of leases)
 lease.reportFailure(proxy,error);return}for(const[index,lease]of leases.entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;
-lease.applyResult(proxy,reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#dueAt;#renewalBytes;#isStopped=false;#expiryReason="\\
-no proxy renewed it in time";#cancelTimer={renewal:NO_TIMER,end:NO_TIMER,maxHold:NO_TIMER};constructor(context2,spec,grant,cell,observer){this.#context=context2;
-this.#spec=spec;this.#grant=grant;this.#observer=observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;const now=context2.clock.now();this.#maxHoldEnd=now+
-spec.atMostFor;this.#minHoldEnd=now+spec.atMostEvery;this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.
-min(this.#expiry,this.#maxHoldEnd),cell);this.#dueAt=grant.sent+spec.ttl/3;this.#cancelTimer.renewal=context2.scheduler.schedule(this,this.#dueAt);this.#watchExpiry();
-if(spec.atMostFor===Infinity)return;this.#cancelTimer.maxHold=context2.timers.at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.
-ttl}get isActive(){return!this.#isStopped&&!this.deadline.isLost}get wasRenewed(){return this.#renewedAt>this.#renewedAtBefore}get renewal(){return{lockId:this.#grant.
-lockId,ttl:formatDuration(this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed,previous){
-const minHoldUntil=failed?0:this.#minHoldEnd;const times={expiry:this.#expiry,periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{name:this.#grant.
-name,lockId:this.detach(),first:this.#proxy,...times},previous)}detach(){this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{
-clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{
-if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(
-this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;
-return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;
-const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);const lateness=Math.max(this.#renewedAt-this.#dueAt,
-0)%(ttl/3);this.#dueAt=this.#renewedAt+Math.min(delay,ttl/3-lateness);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#dueAt)}else{proxies2.markFailed(proxy);
-this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;
-if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,
-this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable(
-"the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,
-sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(
-proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?
-new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=true;this.#cancelTimer.renewal();this.#cancelTimer.
-end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){
-this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)
-return;this.#stop();this.#observer.onLost(reason)}};var RELEASED_BY_VALUE="released with the lock's value";async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix,retryFor=RETRY_TIMEOUT}){
+lease.applyResult(proxy,reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#dueAt;#renewalBytes;#isStopped=false;#failures;#cancelTimer={
+renewal:NO_TIMER,end:NO_TIMER,maxHold:NO_TIMER};constructor(context2,spec,grant,cell,observer){this.#context=context2;this.#spec=spec;this.#grant=grant;this.#observer=
+observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;const now=context2.clock.now();this.#maxHoldEnd=now+spec.atMostFor;this.#minHoldEnd=now+spec.atMostEvery;
+this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.min(this.#expiry,this.#maxHoldEnd),cell);this.#dueAt=
+grant.sent+spec.ttl/3;this.#cancelTimer.renewal=context2.scheduler.schedule(this,this.#dueAt);this.#watchExpiry();if(spec.atMostFor===Infinity)return;this.#cancelTimer.
+maxHold=context2.timers.at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.ttl}get isActive(){return!this.#isStopped&&!this.
+deadline.isLost}get wasRenewed(){return this.#renewedAt>this.#renewedAtBefore}get renewal(){return{lockId:this.#grant.lockId,ttl:formatDuration(this.#spec.ttl)}}get renewalBytes(){
+return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed,previous){const minHoldUntil=failed?0:this.#minHoldEnd;const times={expiry:this.#expiry,
+periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{name:this.#grant.name,lockId:this.detach(),first:this.#proxy,...times},previous)}detach(){
+this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.
+min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.
+renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.
+calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){
+if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.
+min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);const lateness=Math.max(this.#renewedAt-this.#dueAt,0)%(ttl/3);this.#dueAt=this.#renewedAt+Math.min(delay,ttl/
+3-lateness);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#dueAt)}else{proxies2.markFailed(proxy);this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,
+clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;if(renewed){const expiry=leaseExpiry(clock2,sent,
+renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,
+sent);this.#proxy=proxy;this.#failures=void 0;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable("the renewal res\\
+ponse has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,sent,lost));this.
+deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(
+proxy,error);(this.#failures??=new Map).set(proxy,failure);if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?new import_error_classes.NotAllowed(
+failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#cancelTimer.
+end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){this.deadline.lose();
+const failures2=this.#failures?\`: \${[...this.#failures.values()].join("; ")}\`:"";this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atM\\
+ostFor)":\`no proxy renewed it in time\${failures2}\`)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};var RELEASED_BY_VALUE="released with the lock's value";async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix,retryFor=RETRY_TIMEOUT}){
 const options={semaphore:semaphores2.calls,until:clock2.now()+retryFor};let ifLease;if(ownerSuffix){const{held:held2}=(await proxies2.retry(proxy=>proxy.call("G\\
 et",{name}),options)).response;if(!held2?.lease||!held2.owner?.endsWith(ownerSuffix))return false;ifLease=held2.lease}const outcome=await proxies2.retry(async proxy=>{
-let isUnanswered=false;const onUnanswered=late=>{isUnanswered=true;late.catch(()=>{})};try{const{deleted,free}=(await proxy.call("Revoke",{name,reason,ifLease,now:true},
-{onUnanswered})).response;if(deleted||free)return Boolean(deleted);throw new import_error_classes.Unavailable("the revocation response has no outcome; check tha\\
-t the address is a redlockd proxy")}catch(error){const{field,isUnavailable:isUnavailable2}=failureDetails(error);if(ifLease&&error instanceof import_error_classes.Invalid&&
-!field)return false;if(ifLease||!(isUnanswered||isUnavailable2))throw error;proxies2.markFailed(proxy);return new import_error_classes.Unavailable(\`the lock may\\
- or may not have been released: \${describeFailure(proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var MAX_KINDS=32;var kinds=new Set;function warnOnce(message){const kind=message.replace(/\\d[\\d.]*\\w* ?/g,"");if(kinds.has(kind)||kinds.size===MAX_KINDS)return;
+let wasSent=false;const onUnanswered=late=>{wasSent=true;late.catch(()=>{})};try{const{deleted,free}=(await proxy.call("Revoke",{name,reason,ifLease,now:true},{
+onUnanswered})).response;wasSent=true;if(deleted||free)return Boolean(deleted);throw new import_error_classes.Unavailable("the revocation response has no outcom\\
+e; check that the address is a redlockd proxy")}catch(error){const{field,isResponse,isRateLimited}=failureDetails(error);if(ifLease&&error instanceof import_error_classes.Invalid&&
+!field)return false;const mayHaveRun=isResponse?!isRateLimited&&!isFinal(error):wasSent;if(ifLease||!mayHaveRun)throw error;proxies2.markFailed(proxy);return new import_error_classes.Unavailable(
+\`the lock may or may not have been released: \${describeFailure(proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var MAX_KINDS=32;var kinds=new Set;function warnOnce(message){const kind=message.replace(/\\d[\\d.]*\\w* ?/g,"");if(kinds.has(kind)||kinds.size===MAX_KINDS)return;
 kinds.add(kind);process.emitWarning(message,"RedlockdWarning")}var MAX_TTL=36e5;var MIN_ATTEMPT_TIME=20;function storedLease(context2,{name,lockId,expiry,holdEnd},owner){const{clock:clock2,timers:timers2,proxies:proxies2,semaphores:semaphores2}=context2;
 async function renewAt(proxy,ttl,onStart){const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(Math.min(ttl,MAX_TTL))},{onStart});if(response.
 lost)throw lostError(name,"it expired or was revoked",0);if(!response.renewed)throw new import_error_classes.Unavailable("the renewal response has no outcome; c\\
@@ -388,10 +396,10 @@ wasHeld||validUntil!==null&&clock.now()>=validUntil);const released=releaseLease
 delete(released)});if(failed)failedReleases.add(released);if(first)cleanup.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({
 lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};
 const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();
-return revoke(context,revocation)},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(
-done,0)}};function requireLease(renewer){if(!(renewer instanceof LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}
-async function handle(message){if(message.cancel)return cancel(message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.
-lease])directLeases.claim(message.lease);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
-error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)
-handle(next.message)});
+return revoke(context,revocation)},async flush({done}){if(!done)return cleanup.flush();await waitAtMost(cleanup.flush().then(()=>Promise.all(failedReleases)),CLEANUP_TIMEOUT);
+proxies.resetUnanswered();Atomics.store(done,0,1);Atomics.notify(done,0)},disconnect:async()=>proxies.resetUnanswered()};function requireLease(renewer){if(!(renewer instanceof
+LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){if(message.cancel)return cancel(
+message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.lease])directLeases.claim(message.lease);try{post({id:message.
+id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{handle(first);for(let count=0,
+next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
 `;

@@ -13,7 +13,7 @@ import { failureDetails, formatDuration } from "./response.js";
 /** @import { CallOptions, RedlockProxy, Reply } from "./proxy.js" */
 /** @import { Context, FirstAttempt, Grant, LockSpec, Message } from "./types.js" */
 
-/** The wait of a request that also tests the proxy's quorum. It ends before a health check. */
+/** The wait of a request that also tests whether the proxy can grant. It ends before a health check. */
 const TRIAL_WAIT = 1_500;
 /** The largest `furtherWait`. A proxy treats this value, ten years, as no time limit. */
 const MAX_FURTHER_WAIT = 315_360_000_000;
@@ -176,13 +176,14 @@ export class AcquireRequest {
   }
 
   /**
-   * Returns whether to wait briefly, because a health check may reach a different proxy.
+   * Returns whether to wait briefly. A health check ignores the counter server, and may reach a
+   * different proxy.
    * @type {(proxy: RedlockProxy, now: number) => boolean}
    */
   #needsTrial(proxy, now) {
-    if (this.#wasContended || this.#context.proxies.size > 1) return false;
+    if (this.#wasContended) return false;
     // A load balancer sends a new connection to a proxy that it considers ready.
-    if (this.#firstSent === undefined) return proxy.hasIdleConnection;
+    if (this.#firstSent === undefined) return this.#context.proxies.size > 1 || proxy.hasIdleConnection;
     return now - this.#firstSent < RETRY_TIMEOUT;
   }
 

@@ -124,7 +124,8 @@ export class CallBatcher {
     /** @type {Promise<Reply> | undefined} */
     let late;
     try {
-      deliver(await proxy.callBatch(encode, decode, (reply) => (late = reply).catch(() => {})));
+      const isRelease = calls.every(({ method }) => method === "Release");
+      deliver(await proxy.callBatch(encode, decode, { isRelease, onUnanswered: (reply) => (late = reply).catch(() => {}) }));
     } catch (caught) {
       const error = /** @type {Error} */ (caught);
       for (const prefix of failureDetails(error).mixedPrefixes?.split("\n") ?? []) this.lanes.add(prefix);

@@ -9,6 +9,9 @@ import { watchStopSignals } from "./stop-signals.js";
  * @typedef {(done: Int32Array) => void} ExitHook
  */
 
+/** How long an exit waits for the workers, in milliseconds. They reset connections after their cleanup. */
+const EXIT_TIMEOUT = CLEANUP_TIMEOUT + 500;
+
 /** @type {Set<ExitHook>} */
 const hooks = new Set();
 
@@ -23,7 +26,7 @@ function runHooks(code) {
     hook(done);
     return done;
   });
-  const deadline = process.uptime() * 1000 + CLEANUP_TIMEOUT;
+  const deadline = process.uptime() * 1000 + EXIT_TIMEOUT;
   for (const done of flags) Atomics.wait(done, 0, 0, Math.max(0, deadline - process.uptime() * 1000));
 }
 

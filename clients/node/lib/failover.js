@@ -66,7 +66,7 @@ export class Semaphore {
  * Returns whether an error is final, so that retrying at another proxy cannot help.
  * @param {unknown} error
  */
-const isFinal = (error) => [Invalid, Lost, NotAllowed].some((kind) => error instanceof kind);
+export const isFinal = (error) => [Invalid, Lost, NotAllowed].some((kind) => error instanceof kind);
 
 /** @type {(proxy: RedlockProxy, error: any) => string} */
 export const describeFailure = (proxy, error) => `${sanitize(proxy.address)}: ${error.message || error.code}`;
@@ -86,6 +86,11 @@ export class ProxyPool {
     this.#all = all;
     this.#clock = clock;
     for (const proxy of all) proxy.alternatives = all.filter((other) => other !== proxy);
+  }
+
+  /** Resets the connections whose requests must not outlast the thread. */
+  resetUnanswered() {
+    for (const proxy of this.#all) proxy.resetUnanswered();
   }
 
   get size() { return this.#all.length; }

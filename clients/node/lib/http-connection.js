@@ -6,7 +6,7 @@ import tls from "node:tls";
 
 import { tlsContext } from "./credentials.js";
 import { ResponseParser } from "./http-parser.js";
-import { sharedLookup } from "./lookup.js";
+import { lookUpRegisteredHosts, sharedLookup } from "./lookup.js";
 import { withFailureDetails } from "./response.js";
 
 /** @import { Route } from "./address.js" */
@@ -23,6 +23,7 @@ import { withFailureDetails } from "./response.js";
  * @typedef {object} Exchange
  * @property {boolean} isSent whether the request may have reached the proxy
  * @property {boolean} [isReplacement] whether it tries a new connection in place of a suspect one
+ * @property {boolean} [isRelease] whether it only releases locks, so that it may arrive after a close
  * @property {(readFor: number) => void} close ends the request, but keeps reading for `readFor` ms
  */
 
@@ -36,16 +37,14 @@ const REQUEST_TIMEOUT_STATUS = 408;
 const readBuffer = Buffer.allocUnsafeSlow(64 << 10);
 
 /**
- * Opens a socket. Every TLS connection reads the TLS files, so that certificates can be rotated.
- * Sessions are not resumed, because that would keep using the old certificate.
- * @type {(route: Route, credentials: Credentials, onread: net.OnReadOpts) => net.Socket}
+ * Starts TLS on a connected socket. Sessions are not resumed, because that would keep using the old
+ * certificate.
+ * @type {(socket: net.Socket, route: Route, credentials: Credentials, secureContext: tls.SecureContext) => net.Socket}
  */
-function connect({ target, isEncrypted }, credentials, onread) {
-  const options = { ...target, onread, lookup: sharedLookup };
-  if (!isEncrypted) return net.connect(options);
+function startTls(socket, { target }, { serverName }, secureContext) {
+  const host = "host" in target ? target.host : "";
   // The server name extension does not allow an IP address.
-  const servername = credentials.serverName || ("host" in target && !net.isIP(target.host) ? target.host : undefined);
-  return tls.connect({ ...options, secureContext: tlsContext(credentials), servername });
+  return tls.connect({ socket, host, secureContext, servername: serverName || (net.isIP(host) ? undefined : host) });
 }
 
 /**
@@ -62,7 +61,11 @@ const closedEarlyError = () => Object.assign(new Error("the connection was close
 
 export class HttpConnection {
   openedAt = performance.now();
+  /** The socket that carries the requests. */
   #socket;
+  /** The socket below any TLS. Only this one can be reset. */
+  #plain;
+  #isTcp;
   #onIdle;
   #isConnected = false;
   #isReused = false;
@@ -79,26 +82,38 @@ export class HttpConnection {
    * @param {Route} route
    * @param {Credentials} credentials
    * @param {(connection: HttpConnection) => void} onIdle called when the connection can be reused
+   * @param {(connection: HttpConnection) => void} [onClose]
    */
-  constructor(route, credentials, onIdle) {
+  constructor(route, credentials, onIdle, onClose) {
     this.#onIdle = onIdle;
+    this.#isTcp = "host" in route.target;
+    // Every connection reads the TLS files, so that certificates can be rotated.
+    const secureContext = route.isEncrypted ? tlsContext(credentials) : undefined;
     // Bun passes a buffer of its own.
     const callback = (/** @type {number} */ size, /** @type {Uint8Array} */ buffer) => {
       this.#receive(/** @type {Buffer} */ (buffer).toString("latin1", 0, size));
       return true;
     };
-    this.#socket = connect(route, credentials, { buffer: readBuffer, callback });
-    this.#socket.setNoDelay(true).setKeepAlive(true, TCP_KEEPALIVE_DELAY).unref();
-    // Write only after the handshake, so that an unverified peer never receives a request.
-    this.#socket.once(route.isEncrypted ? "secureConnect" : "connect", () => {
-      const error = nameMismatch(this.#socket, route, credentials);
-      if (error) return this.#finish(error, false);
-      this.#isConnected = true;
-      this.#write();
+    const onread = secureContext ? undefined : { buffer: readBuffer, callback };
+
+    lookUpRegisteredHosts();
+    this.#socket = this.#plain = net.connect({ ...route.target, onread, lookup: sharedLookup });
+    this.#plain.setNoDelay(true).setKeepAlive(true, TCP_KEEPALIVE_DELAY);
+    this.#listen();
+    this.#plain.once("close", () => onClose?.(this));
+    this.#plain.once("connect", () => {
+      if (!secureContext) return this.#onConnected();
+
+      this.#socket = startTls(this.#plain, route, credentials, secureContext);
+      this.#listen();
+      this.#socket.on("data", (bytes) => callback(bytes.length, bytes));
+      // Write only after the handshake, so that an unverified peer never receives a request.
+      this.#socket.once("secureConnect", () => {
+        const error = nameMismatch(this.#socket, route, credentials);
+        if (error) this.#finish(error, false);
+        else this.#onConnected();
+      });
     });
-    this.#socket.on("end", () => this.#finish(this.#current?.parser.end() ?? closedEarlyError(), false));
-    this.#socket.on("error", (error) => this.#finish(error, false));
-    this.#socket.on("close", () => this.#current && this.#finish(closedEarlyError(), false));
   }
 
   get isOpen() { return !this.#socket.destroyed; }
@@ -120,8 +135,34 @@ export class HttpConnection {
     return exchange;
   }
 
+  /** Whether the connection has sent a request that must not arrive once it is given up. */
+  get needsReset() {
+    const exchange = this.#current?.exchange;
+    return exchange !== undefined && exchange.isSent && !exchange.isRelease;
+  }
+
+  /**
+   * Closes the connection. The kernel keeps retransmitting after a normal close, so after an outage it
+   * would deliver an acquire that nobody releases, or revoke a later holder. A reset prevents that.
+   */
   destroy() {
+    const { writableEnded, writableFinished, writableLength } = this.#socket;
+    // libuv refuses a reset until it has performed a pending half-close, and Node then leaks the socket.
+    const isHalfClosing = writableEnded && !writableFinished && writableLength === 0;
+    if (this.needsReset && this.#isTcp && !this.#plain.destroyed && !isHalfClosing) this.#plain.resetAndDestroy();
     this.#socket.destroy();
+  }
+
+  #listen() {
+    this.#socket.unref();
+    this.#socket.on("end", () => this.#finish(this.#current?.parser.end() ?? closedEarlyError(), false));
+    this.#socket.on("error", (error) => this.#finish(error, false));
+    this.#socket.on("close", () => this.#current && this.#finish(closedEarlyError(), false));
+  }
+
+  #onConnected() {
+    this.#isConnected = true;
+    this.#write();
   }
 
   #write() {
@@ -134,7 +175,7 @@ export class HttpConnection {
   #halfClose(exchange, readFor) {
     // After the response, the connection may already belong to another request.
     if (this.#current?.exchange !== exchange || this.#closeTimer) return;
-    if (!exchange.isSent) return this.destroy();
+    if (!exchange.isSent || readFor === 0) return this.destroy();
     // Keep reading, so that a grant in transit is still received and can be released.
     this.#socket.end();
     this.#closeTimer = setTimeout(() => this.destroy(), readFor).unref();

@@ -10,7 +10,7 @@ import { setImmediate } from "node:timers/promises";
 import { route } from "./address.js";
 import { HttpConnection } from "./http-connection.js";
 import { RequestEncoder } from "./http-request.js";
-import { registerHost } from "./lookup.js";
+import { awaitsFirstAnswer, registerHost } from "./lookup.js";
 
 /** @import { Exchange, OnOutcome } from "./http-connection.js" */
 /** @import { Credentials } from "./types.js" */
@@ -26,6 +26,8 @@ export class HttpPool {
   #route;
   #credentials;
   #encoder;
+  /** @type {Set<HttpConnection>} */
+  #open = new Set();
   /**
    * The idle connections, oldest first, each with the value of `#checks` when it became idle.
    * @type {{ connection: HttpConnection, since: number }[]}
@@ -76,6 +78,14 @@ export class HttpPool {
   }
 
   get hasIdleConnection() { return this.#idle.length > 0; }
+
+  /** Whether every connection is waiting for DNS. */
+  get isLookingUp() { return "host" in this.#route.target && awaitsFirstAnswer(this.#route.target.host); }
+
+  /** Resets the connections whose requests must not outlast the thread. */
+  resetUnanswered() {
+    for (const connection of this.#open) if (connection.needsReset) connection.destroy();
+  }
 
   /** Makes later requests try a new connection. */
   markSuspect() {
@@ -131,10 +141,12 @@ export class HttpPool {
       this.#idle.pop();
       return idle;
     }
-    return new HttpConnection(this.#route, this.#credentials, (connection) => {
+    const opened = new HttpConnection(this.#route, this.#credentials, (connection) => {
       this.#idle.push({ connection, since: this.#checks });
       this.#idleCheck ??= setInterval(() => this.#closeExpired(), IDLE_CHECK_INTERVAL).unref();
-    });
+    }, (connection) => this.#open.delete(connection));
+    this.#open.add(opened);
+    return opened;
   }
 
   #closeExpired() {

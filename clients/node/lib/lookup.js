@@ -9,18 +9,17 @@ import { isIP } from "node:net";
 const MAX_JOIN_AGE = 500;
 /** How long to wait for a lookup before using the last answer, in milliseconds. */
 const REFRESH_TIMEOUT = 100;
-
-/** @typedef {import("node:net").LookupFunction} LookupFunction */
-/** @typedef {Parameters<Parameters<LookupFunction>[2]>} Answer */
+/** The options with which `net.connect` would look up a host. */
+const OPTIONS = { all: /** @type {const} */ (true), hints: process.platform === "win32" ? 0 : dns.ADDRCONFIG };
 
 /**
  * The latest pending lookup of each host name.
- * @type {Map<string, { started: number, answer: Promise<Answer> }>}
+ * @type {Map<string, { started: number, answer: Promise<dns.LookupAddress[]> }>}
  */
 const pending = new Map();
 /**
  * The last successful answer for each host name.
- * @type {Map<string, Answer>}
+ * @type {Map<string, dns.LookupAddress[]>}
  */
 const lastAnswers = new Map();
 /**
@@ -30,44 +29,61 @@ const lastAnswers = new Map();
 const unresolved = new Set();
 
 /**
- * Has a proxy's host looked up with the first lookup of any host, so that a failover finds an answer.
+ * Registers a proxy's host for `lookUpRegisteredHosts`.
  * @param {string} host
  */
 export function registerHost(host) {
   if (!isIP(host)) unresolved.add(host);
 }
 
-/** @type {(host: string, options: dns.LookupOptions) => Promise<Answer>} */
-async function refresh(host, options) {
+/** Starts the first lookup of each proxy, so that a failover finds an answer. */
+export function lookUpRegisteredHosts() {
+  for (const host of unresolved) refresh(host).catch(() => {});
+  unresolved.clear();
+}
+
+/**
+ * Returns whether a host has a pending lookup and no earlier answer.
+ * @param {string} host
+ */
+export const awaitsFirstAnswer = (host) => pending.has(host) && !lastAnswers.has(host);
+
+/** @type {(host: string) => Promise<dns.LookupAddress[]>} */
+async function refresh(host) {
   const started = performance.now();
   const latest = pending.get(host);
   if (latest && started - latest.started < MAX_JOIN_AGE) return latest.answer;
 
-  /** @type {Promise<Answer>} */
-  const answer = new Promise((resolve) => dns.lookup(host, options, (...result) => resolve(result)));
+  /** @type {Promise<dns.LookupAddress[]>} */
+  const answer = new Promise((resolve, reject) => dns.lookup(host, OPTIONS, (error, addresses) => {
+    if (error) return reject(Object.assign(new Error(`the DNS lookup failed: ${error.message}`), { code: error.code }));
+    lastAnswers.set(host, addresses);
+    resolve(addresses);
+  }));
   pending.set(host, { started, answer });
-  unresolved.delete(host);
-
-  const result = await answer;
-  if (pending.get(host)?.answer === answer) pending.delete(host);
-  if (!result[0]) lastAnswers.set(host, result);
-  return result;
+  try {
+    return await answer;
+  } finally {
+    if (pending.get(host)?.answer === answer) pending.delete(host);
+  }
 }
 
-/** @type {(host: string, options: dns.LookupOptions) => Promise<Answer>} */
-async function resolveHost(host, options) {
-  const refreshed = refresh(host, options);
-  for (const other of unresolved) refresh(other, options).catch(() => {});
+/** @type {(host: string) => Promise<dns.LookupAddress[]>} */
+async function resolveHost(host) {
+  const refreshed = refresh(host);
   if (!lastAnswers.has(host)) return refreshed;
 
-  await Promise.race([refreshed, new Promise((resolve) => setTimeout(resolve, REFRESH_TIMEOUT).unref())]);
+  await Promise.race([refreshed.catch(() => {}), new Promise((resolve) => setTimeout(resolve, REFRESH_TIMEOUT).unref())]);
   return lastAnswers.get(host) ?? refreshed;
 }
 
 /**
- * Resolves a host name like `dns.lookup`. All callers must pass the same options.
- * @type {LookupFunction}
+ * Resolves a host name like `dns.lookup`. Of the options, only `all` applies.
+ * @type {import("node:net").LookupFunction}
  */
-export function sharedLookup(host, options, callback) {
-  resolveHost(host, options).then((answer) => callback(...answer), (error) => callback(error, []));
+export function sharedLookup(host, { all }, callback) {
+  resolveHost(host).then((addresses) => {
+    if (all) callback(null, addresses);
+    else callback(null, addresses[0].address, addresses[0].family);
+  }, (error) => callback(error, []));
 }

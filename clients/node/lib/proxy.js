@@ -26,6 +26,7 @@ import { decodeBatchResponse, decodeResponse, failureDetails, withFailureDetails
  * @typedef {object} CallOptions
  * @property {number} [timeout] in milliseconds
  * @property {boolean} [isWaiting] whether the call also fails when a health check fails
+ * @property {boolean} [isRelease] whether the call only releases locks
  * @property {(reportTimeout: () => void) => void} [onStart] receives the function to call if the
  *   caller retries before `timeout`, so that the retry avoids a silent connection
  * @property {Cancellation} [cancellation]
@@ -45,6 +46,7 @@ export const CALL_TIMEOUT = 2_000;
 export const PROXY_TIMEOUT = CALL_TIMEOUT - 200;
 /** The statuses with which a load balancer reports that it cannot reach a proxy. */
 const GATEWAY_ERRORS = [502, 503, 504];
+const LOOKUP_TIMED_OUT = "the DNS lookup timed out";
 const HEALTH_PATH = "/grpc.health.v1.Health/Check";
 const RENEW_BATCH_PATH = "/redlock.v1.BatchService/RenewBatch";
 export const CALL_BATCH_PATH = "/redlock.v1.CallBatchService/CallBatch";
@@ -122,6 +124,11 @@ export class RedlockProxy {
     return withFailureDetails(deserializeError(error), details);
   }
 
+  /** See `HttpPool.resetUnanswered`. */
+  resetUnanswered() {
+    this.#pool.resetUnanswered();
+  }
+
   /** Delays a request that is part of a burst. See `HttpPool.pace`. */
   pace() {
     return this.#pool.pace();
@@ -138,14 +145,14 @@ export class RedlockProxy {
 
   /**
    * Sends several acquires and releases. `encode` returns the body just before it is written.
-   * @type {(encode: () => string, decode: Decode, onUnanswered: CallOptions["onUnanswered"]) => Promise<Reply>}
+   * @type {(encode: () => string, decode: Decode, options: CallOptions) => Promise<Reply>}
    */
-  callBatch(encode, decode, onUnanswered) {
-    return this.#send(CALL_BATCH_PATH, encode, decode, { onUnanswered });
+  callBatch(encode, decode, options) {
+    return this.#send(CALL_BATCH_PATH, encode, decode, options);
   }
 
   /** @type {(path: string, message: Message | (() => string), decode: Decode, options?: CallOptions) => Promise<Reply>} */
-  #send(path, message, decode, { timeout = CALL_TIMEOUT, isWaiting = false, cancellation, onStart, onUnanswered } = {}) {
+  #send(path, message, decode, { timeout = CALL_TIMEOUT, isWaiting = false, isRelease, cancellation, onStart, onUnanswered } = {}) {
     return new Promise((resolve, reject) => {
       cancellation?.throwIfCancelled();
       const token = this.#tokenFile && path !== HEALTH_PATH ? readToken(this.#tokenFile) : undefined;
@@ -166,6 +173,7 @@ export class RedlockProxy {
           reject(error);
         }
       }, isWaiting ? undefined : PROXY_TIMEOUT, extraHeaders(path));
+      exchange.isRelease = isRelease ?? path === METHOD_PATHS.Release;
       const stopWaiting = () => {
         if (!isPending) return;
         isPending = false;
@@ -177,13 +185,14 @@ export class RedlockProxy {
         if (!isPending) return;
         stopWaiting();
         reject(error);
-        exchange.close(Math.max(sent + timeout - this.#clock.now(), CALL_TIMEOUT));
+        // A revocation that arrives after its caller has seen a failure could end the next holder's lease.
+        exchange.close(path === METHOD_PATHS.Revoke ? 0 : Math.max(sent + timeout - this.#clock.now(), CALL_TIMEOUT));
         // From here on, the outcome of the exchange settles the promise for the late response.
         if (exchange.isSent) onUnanswered?.(new Promise((...settlers) => { [resolve, reject] = settlers; }));
       };
       const timer = setTimeout(() => {
         this.#pool.onTimeout(exchange);
-        fail(new Unavailable("the request timed out"));
+        fail(new Unavailable(this.#pool.isLookingUp ? LOOKUP_TIMED_OUT : "the request timed out"));
       }, timeout);
       onStart?.(() => this.#pool.onTimeout(exchange));
       if (cancellation) cancellation.onCancel = fail;
@@ -207,7 +216,7 @@ export class RedlockProxy {
   /** Resolves to the reason why waiters should move to the next proxy, if there is one. */
   async #findReasonToLeave() {
     const health = await this.#checkHealth();
-    if (health === "silent") return "the proxy did not respond to a health check";
+    if (health === "silent") return this.#pool.isLookingUp ? LOOKUP_TIMED_OUT : "the proxy did not respond to a health check";
     if (health === "serving") return undefined;
 
     for (const other of this.alternatives) {

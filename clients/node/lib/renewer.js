@@ -43,7 +43,11 @@ export class LeaseRenewer {
   /** @type {number | undefined} */
   #renewalBytes;
   #isStopped = false;
-  #expiryReason = "no proxy renewed it in time";
+  /**
+   * The last error from each proxy since the last successful renewal.
+   * @type {Map<RedlockProxy, string> | undefined}
+   */
+  #failures;
   #cancelTimer = { renewal: NO_TIMER, end: NO_TIMER, maxHold: NO_TIMER };
 
   /**
@@ -163,6 +167,7 @@ export class LeaseRenewer {
       this.deadline.extend(Math.min(expiry, this.#maxHoldEnd));
       this.#renewedAt = Math.max(this.#renewedAt, sent);
       this.#proxy = proxy;
+      this.#failures = undefined;
       // Move the timer now, so that it does not wake the thread at the old deadline.
       if (!this.#isStopped) this.#watchExpiry();
     } else if (!lost) {
@@ -177,7 +182,7 @@ export class LeaseRenewer {
   /** @type {(proxy: RedlockProxy, error: Error) => void} */
   reportFailure(proxy, error) {
     const failure = describeFailure(proxy, error);
-    this.#expiryReason = `no proxy renewed it in time: ${failure}`;
+    (this.#failures ??= new Map()).set(proxy, failure);
     if (!this.#isStopped) this.#observer.onError(error instanceof NotAllowed ? new NotAllowed(failure) : new Unavailable(failure));
   }
 
@@ -195,7 +200,8 @@ export class LeaseRenewer {
 
   #expire() {
     this.deadline.lose();
-    this.#lose(this.#maxHoldEnd <= this.#expiry ? "it is reaching its maximum hold (atMostFor)" : this.#expiryReason);
+    const failures = this.#failures ? `: ${[...this.#failures.values()].join("; ")}` : "";
+    this.#lose(this.#maxHoldEnd <= this.#expiry ? "it is reaching its maximum hold (atMostFor)" : `no proxy renewed it in time${failures}`);
   }
 
   /** @param {string} reason */

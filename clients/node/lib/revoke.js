@@ -1,7 +1,7 @@
 // Ends a lease by the name of its lock, without its lock ID.
 
 import { Invalid, Unavailable } from "./errors.js";
-import { RETRY_TIMEOUT, describeFailure } from "./failover.js";
+import { RETRY_TIMEOUT, describeFailure, isFinal } from "./failover.js";
 import { failureDetails } from "./response.js";
 
 /** @import { Context, Revocation } from "./types.js" */
@@ -24,20 +24,23 @@ export async function revoke({ clock, proxies, semaphores }, { name, reason, own
   }
 
   const outcome = await proxies.retry(async (proxy) => {
-    let isUnanswered = false;
+    let wasSent = false;
     const onUnanswered = (/** @type {Promise<unknown>} */ late) => {
-      isUnanswered = true;
+      wasSent = true;
       late.catch(() => {});
     };
     try {
       const { deleted, free } = (await proxy.call("Revoke", { name, reason, ifLease, now: true }, { onUnanswered })).response;
+      wasSent = true;
       if (deleted || free) return Boolean(deleted);
       throw new Unavailable("the revocation response has no outcome; check that the address is a redlockd proxy");
     } catch (error) {
-      const { field, isUnavailable } = failureDetails(error);
+      const { field, isResponse, isRateLimited } = failureDetails(error);
       // A failed precondition means that another lease has taken the lock since the lookup.
       if (ifLease && error instanceof Invalid && !field) return false;
-      if (ifLease || !(isUnanswered || isUnavailable)) throw error;
+      const mayHaveRun = isResponse ? !isRateLimited && !isFinal(error) : wasSent;
+      // A request that names its lease is safe to repeat.
+      if (ifLease || !mayHaveRun) throw error;
 
       // The request may have freed the lock, so a retry could end the next holder's lease.
       proxies.markFailed(proxy);

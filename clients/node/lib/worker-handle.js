@@ -203,6 +203,7 @@ export class WorkerHandle {
   async #stopAfter(undecided) {
     await Promise.all(undecided.map((lease) => lease.waitForDecision()));
     await Promise.all([...this.#calls.values()].map(({ settled }) => settled));
+    if (this.#worker) await this.#call({ task: "disconnect" }).catch(() => {});
     await this.#worker?.terminate();
   }
 

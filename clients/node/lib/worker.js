@@ -9,7 +9,7 @@ import { AcquireRequest } from "./acquire.js";
 import { attachLease } from "./attach.js";
 import { CallBatcher } from "./call-batcher.js";
 import { Cancellation } from "./cancellation.js";
-import { CleanupTasks } from "./cleanup.js";
+import { CLEANUP_TIMEOUT, CleanupTasks } from "./cleanup.js";
 import { Clock, workerTimeSource } from "./clock.js";
 import { checkCredentials } from "./credentials.js";
 import { DirectLeaseWatcher } from "./direct/watcher.js";
@@ -26,6 +26,7 @@ import { revoke } from "./revoke.js";
 import { IS_BUN_OR_DENO } from "./runtime.js";
 import { storedLease } from "./stored-lease.js";
 import { Timers } from "./timers.js";
+import { waitAtMost } from "./wait-at-most.js";
 
 /** @import { Announcement } from "./direct/ownership.js" */
 /** @import { Context, Credentials, FirstAttempt, Grant, LockSpec, Message, RenewalSpec } from "./types.js" */
@@ -254,12 +255,16 @@ const tasks = {
 
   /** Finishes the cleanup. The flag `done` wakes a main thread that blocks during process exit. */
   async flush({ done }) {
-    await cleanup.flush();
-    if (!done) return;
-    await Promise.all(failedReleases);
+    if (!done) return cleanup.flush();
+
+    await waitAtMost(cleanup.flush().then(() => Promise.all(failedReleases)), CLEANUP_TIMEOUT);
+    proxies.resetUnanswered();
     Atomics.store(done, 0, 1);
     Atomics.notify(done, 0);
   },
+
+  /** Prepares for the termination of this thread, which closes its connections without a reset. */
+  disconnect: async () => proxies.resetUnanswered(),
 };
 
 /** @param {LeaseRenewer | FixedLease | undefined} renewer */

@@ -53,16 +53,16 @@ test("a contended error shows the reason and the end of a hold", async () => {
 
 test("a long wait is a series of requests without pauses that keep their place", async () => {
   await assert.rejects(acquire({ wait: 25_000 }, { Acquire: timeOut }, {}), { name: "Contended", holdLeft: null, reason: "" });
-  assert.deepEqual(sim.times("Acquire"), [0, 10_000, 20_000]);
-  assert.deepEqual([sent("wait"), sent("waited")], [["10.000s", "10.000s", "5.000s"], [undefined, "10.000s", "20.000s"]]);
-  assert.deepEqual([sent("attempt"), new Set(sent("requestId")).size, sim.now], [[1, 2, 3], 1, 25_000]);
+  assert.deepEqual(sim.times("Acquire"), [0, 1_500, 11_500, 21_500]);
+  assert.deepEqual([sent("wait"), sent("waited")], [["1.500s", "10.000s", "10.000s", "3.500s"], [undefined, "1.500s", "11.500s", "21.500s"]]);
+  assert.deepEqual([sent("attempt"), new Set(sent("requestId")).size, sim.now], [[1, 2, 3, 4], 1, 25_000]);
 });
 
 test("a waiter stays at its proxy when another call fails over", async () => {
   const client = await sim.start({ Acquire: timeOut, Get: () => refused(503, "unavailable") }, {});
   sim.sleep(100).then(() => client.leader("a"));
   await assert.rejects(sim.run(client.lock("a", { wait: 15_000 })), { name: "Contended" });
-  assert.deepEqual(["Get", "Acquire"].map((method) => sim.calls(method).map(({ proxy }) => proxy)), [[0, 1], [0, 0]]);
+  assert.deepEqual(["Get", "Acquire"].map((method) => sim.calls(method).map(({ proxy }) => proxy)), [[0, 1], [0, 0, 0]]);
 });
 
 test("a wait continues without `waited` at a proxy that rejects it", async () => {
@@ -73,14 +73,14 @@ test("a wait continues without `waited` at a proxy that rejects it", async () =>
 
 const olderProxy = (message) => {
   if (message.furtherWait) return invalidField("furtherWait");
-  return sim.now < 10_000 ? timeOut(message) : refused(503, "unavailable");
+  return sim.now < 1_500 ? timeOut(message) : refused(503, "unavailable");
 };
 for (const [name, wait, Acquire, expected] of [
   ["is omitted without a wait", 0, () => granted(), [undefined]],
-  ["is omitted if one request covers the wait", 10_000, () => granted(), [undefined]],
-  ["is the rest of a long wait", 25_000, (message) => (message.attempt < 3 ? timeOut(message) : granted()), ["15.000s", "5.000s", undefined]],
+  ["is omitted if one request covers the wait", 1_500, () => granted(), [undefined]],
+  ["is the rest of a long wait", 25_000, (message) => (message.attempt < 3 ? timeOut(message) : granted()), ["23.500s", "13.500s", "3.500s"]],
   ["is ten years for an unlimited wait", Infinity, () => granted(), ["315360000.000s"]],
-  ["is omitted after a rejection, until the proxy fails", 90_000, olderProxy, ["80.000s", undefined, undefined, "70.000s"]],
+  ["is omitted after a rejection, until the proxy fails", 90_000, olderProxy, ["88.500s", undefined, undefined, "78.500s"]],
 ]) {
   test(`\`furtherWait\` ${name}`, async () => {
     await acquire({ wait }, { Acquire }, {});
@@ -145,14 +145,24 @@ test("`close` abandons at once and waits at most 2 s", async () => {
   assert.deepEqual([sim.times("Acquire"), sim.now], [[0, 100], 2_100]);
 });
 
-for (const [status, times] of [["SERVING", [0, 2_000]], ["NOT_SERVING", [0]]]) {
+for (const [status, times] of [["SERVING", [0, 1_500, 2_000]], ["NOT_SERVING", [0, 1_500]]]) {
   test(`a waiter leaves a proxy without a quorum only for a better one: ${status}`, async () => {
-    const Acquire = () => sim.sleep(8_000).then(() => granted({ servedFor: "8s" }));
+    const Acquire = (message) => (message.attempt === 1 ? timeOut(message) : sim.sleep(8_000).then(() => granted({ servedFor: "8s" })));
     const Check = ({ service }) => ({ status: service === "redlock.v1.LockService" ? "NOT_SERVING" : "SERVING" });
     await acquire({ wait: 60_000 }, { Acquire, Check }, { Check: () => ({ status }) });
     assert.deepEqual(sim.times("Acquire"), times);
   });
 }
+
+test("a waiter soon leaves a serving proxy that cannot grant", async () => {
+  await acquire({ wait: 60_000 }, { Acquire: (message) => timeOut(message).then(() => refused(503, "unavailable")) }, {});
+  assert.deepEqual(sim.times("Acquire"), [0, 1_500]);
+});
+
+test("a waiter leaves a proxy that falls silent during a long request", async () => {
+  await acquire({ wait: 60_000 }, { Acquire: (message) => (message.attempt === 1 ? timeOut(message) : HANG), Check: () => HANG }, {});
+  assert.deepEqual(sim.times("Acquire"), [0, 1_500, 4_000]);
+});
 
 test("with one address, retries wait briefly only for the first 10 s", async () => {
   const Acquire = ({ attempt }) => (attempt > 4 ? granted() : sim.sleep(3_000).then(() => refused(503, "unavailable")));

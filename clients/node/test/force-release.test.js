@@ -9,7 +9,13 @@ import { simulated } from "./simulation.js";
 
 const HEALTHY = { Revoke: () => ({ deleted: {} }) };
 
-for (const [name, response] of [["a timeout", HANG], ["a lost quorum", refused(503, "unavailable")]]) {
+for (const [name, response] of Object.entries({
+  "a timeout": HANG,
+  "a lost quorum": refused(503, "unavailable"),
+  "an internal error": refused(500, "internal"),
+  "a gateway error": { http: 502, text: "<html>" },
+  "a response without an outcome": {},
+})) {
   test(`after ${name}, only the caller repeats it`, simulated(async (sim) => {
     const client = await sim.start({ Revoke: () => response }, HEALTHY);
 

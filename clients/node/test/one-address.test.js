@@ -4,7 +4,10 @@ import assert from "node:assert/strict";
 import dns from "node:dns";
 import { test } from "node:test";
 
-import { registerHost, sharedLookup } from "../lib/lookup.js";
+import { Clock } from "../lib/clock.js";
+import { HttpPool } from "../lib/http-pool.js";
+import { sharedLookup } from "../lib/lookup.js";
+import { RedlockProxy } from "../lib/proxy.js";
 import { DEFAULT_HANDLERS, HANG, granted, refused } from "./mock.js";
 import { client, mock, until } from "./support.js";
 
@@ -55,20 +58,32 @@ test("a wait on a reused connection is short until the lock is contended", async
 });
 
 test("a lookup that fails or hangs gets the last answer, also for a proxy that was never used", async (t) => {
-  const lookup = t.mock.method(dns, "lookup", (_host, _options, callback) => callback(null, "127.0.0.1", 4)).mock;
+  const proxy = await mock(t);
+  const lookup = t.mock.method(dns, "lookup", (_host, _options, callback) => callback(null, [{ address: "127.0.0.1", family: 4 }])).mock;
   /** @param {string} host */
   const resolve = (host) => {
     let answer;
     sharedLookup(host, {}, (error, address) => { answer = error ?? address; });
     return until("the answer", () => answer);
   };
-  registerHost("second.invalid");
+  // The first connection needs no lookup of its own.
+  const [used] = [proxy.url, "http://second.invalid"].map((address) => new HttpPool(address, {}));
+  await new Promise((resolve) => used.post("/Get", undefined, "{}", resolve));
+  assert.equal(lookup.calls.filter((call) => call.arguments[0] === "second.invalid").length, 1);
   assert.equal(await resolve("first.invalid"), "127.0.0.1");
 
-  lookup.mockImplementation((_host, _options, callback) => callback(null, "127.0.0.2", 4));
+  lookup.mockImplementation((_host, _options, callback) => callback(null, [{ address: "127.0.0.2", family: 4 }]));
   assert.equal(await resolve("first.invalid"), "127.0.0.2");
   lookup.mockImplementation((_host, _options, callback) => callback(new Error("no DNS")));
   assert.equal(await resolve("first.invalid"), "127.0.0.2");
   lookup.mockImplementation(() => {});
   assert.equal(await resolve("second.invalid"), "127.0.0.1");
+});
+
+test("the error names DNS if a first lookup fails or hangs", async (t) => {
+  t.mock.method(dns, "lookup", (host, _options, callback) => host === "unknown.invalid" && callback(new Error("ENOTFOUND")));
+  const get = (host) => new RedlockProxy(`http://${host}`, {}, new Clock()).call("Get", {}, { timeout: host === "slow.invalid" ? 10 : 20_000 });
+
+  await assert.rejects(get("unknown.invalid"), { message: "the DNS lookup failed: ENOTFOUND" });
+  await assert.rejects(get("slow.invalid"), { message: "the DNS lookup timed out" });
 });

@@ -5,7 +5,8 @@ import fs from "node:fs";
 import https from "node:https";
 import { test } from "node:test";
 
-import { Program, certificate, folder, mock, until } from "./support.js";
+import { HANG, granted } from "./mock.js";
+import { Program, TRANSPORTS, certificate, folder, mock, until, wasReset } from "./support.js";
 
 const RUNTIMES = { BUN: ["--no-install"], DENO: ["run", "--allow-all"] };
 
@@ -61,6 +62,19 @@ for (const [runtime, flags] of Object.entries(RUNTIMES)) {
     assert.equal(await program.ended, 0);
     assert.deepEqual(new Set(secure.callsTo("Acquire").map(({ message }) => message.name)), new Set(["trusted"]));
   });
+
+  for (const [transport, start] of Object.entries(TRANSPORTS)) {
+    test(`${runtime}: requests that time out are reset over ${transport}`, options, async (t) => {
+      const [proxy, settings] = await start(t, { Revoke: () => HANG, Acquire: ({ attempt }) => (attempt === 1 ? HANG : granted()) });
+      const program = run(t, proxy, `
+        const client = new redlockd.Client(${JSON.stringify(settings)});
+        await Promise.all([client.forceRelease("a").catch(() => {}), client.using("b", () => {})]);
+      `);
+
+      assert.equal(await program.ended, 0);
+      for (const method of ["Revoke", "Acquire"]) assert.equal(await wasReset(proxy.callsTo(method)[0]), true, method);
+    });
+  }
 
   test(`${runtime}: a leader runs, and its program ends`, options, async (t) => {
     const program = run(t, await mock(t), 'await redlockd.lead("a", { repeat: false }, () => console.log("leading"));');

@@ -3,6 +3,7 @@
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
+import https from "node:https";
 import os from "node:os";
 import path from "node:path";
 import { createInterface } from "node:readline";
@@ -52,6 +53,24 @@ export function certificate(file, name) {
   execFileSync("openssl", ["req", ...key, ...what], { stdio: "ignore" });
   return { certFile, keyFile };
 }
+
+/** Functions that start a mock, and return it with the options of its clients. */
+export const TRANSPORTS = {
+  TCP: async (t, handlers) => [await mock(t, handlers), {}],
+  async TLS(t, handlers) {
+    const { certFile, keyFile } = certificate(folder(t), "locks.test");
+    const server = https.createServer({ cert: fs.readFileSync(certFile), key: fs.readFileSync(keyFile), allowHalfOpen: true });
+    const proxy = await mock(t, handlers, server);
+    proxy.url = proxy.url.replace("http:", "https:");
+    return [proxy, { caFile: certFile, serverName: "locks.test" }];
+  },
+};
+
+/**
+ * Resolves to whether a client that has gone has reset its connection to a mock. After a half-close,
+ * only a write reveals that.
+ */
+export const wasReset = ({ socket }) => new Promise((resolve) => socket.write("\n", (error) => resolve(Boolean(error))));
 
 /** Runs `code` in a new process, with the package imported as `redlockd` and set up for `proxy`. */
 export function script(t, proxy, code, flags = []) {

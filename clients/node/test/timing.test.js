@@ -57,6 +57,12 @@ test("a hung proxy leaves time to renew at the next one", async () => {
   assert(lock.isValid);
 });
 
+test("a loss reports the last error from each proxy", async () => {
+  const lock = await acquire({ ttl: 2_000 }, ...["first", "second"].map((reason) => ({ Renew: () => new Error(reason) })));
+  await sim.run(once(lock.signal, "abort"));
+  assert.match(lock.signal.reason.message, /in time: \S+:1: first; \S+:2: second$/);
+});
+
 test("the loss is signalled `notice` before expiry and is final", async () => {
   const Renew = delayed(1_000, { renewed: { validity: "90s" } });
   const lock = await acquire({ ttl: 2_000, notice: 900 }, { Renew });
@@ -81,7 +87,7 @@ test("an acquire is retried until 10 s after its wait", async () => {
   assert(sim.now >= 10_400 && sim.now <= 10_500, `${sim.now}`);
 });
 
-for (const [wait, failover] of [[0, 2_000], [60_000, 4_000]]) {
+for (const [wait, failover] of [[0, 2_000], [60_000, 3_500]]) {
   test(`an acquire with a wait of ${wait} ms leaves a hung proxy at ${failover} ms`, async () => {
     await acquire({ wait }, { Acquire: () => HANG, Check: () => HANG }, {});
     assert.deepEqual(sim.times("Acquire"), [0, failover]);

@@ -94,6 +94,11 @@ export class DirectCalls {
   #unsent;
   /** @type {Set<DirectBatch>} */
   #inFlight = new Set();
+  /**
+   * The connections whose request has timed out, but whose response may still arrive.
+   * @type {Set<DirectConnection>}
+   */
+  #overdue = new Set();
   #page = newLeasePage();
   #nextIndex = 0;
   #isClosed = false;
@@ -154,7 +159,10 @@ export class DirectCalls {
     const { path, message } = encode(batch.calls);
     const sent = this.#clock.now();
     this.#inFlight.add(batch);
-    batch.connection.post(path, token, JSON.stringify(message), (outcome) => {
+    const isRelease = batch.calls.every((call) => "lease" in call);
+    batch.connection.post(path, token, JSON.stringify(message), isRelease, (outcome) => {
+      if (batch.connection.isBusy) this.#overdue.add(batch.connection);
+      else this.#overdue.delete(batch.connection);
       const results = decode(batch.calls, outcome, token);
       batch.connection.recordResult(!results?.every(mustQueue), sent, this.#clock.now());
       if (this.#inFlight.delete(batch)) this.#deliver(batch, sent, results);
@@ -184,6 +192,7 @@ export class DirectCalls {
       for (const call of calls) if ("lease" in call) this.#handOver(call, { proxy, mayHaveRun: true });
     }
     this.#inFlight.clear();
+    for (const connection of this.#overdue) connection.destroy();
   }
 
   #openBatch() {

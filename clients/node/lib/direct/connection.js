@@ -51,14 +51,16 @@ export class DirectConnection {
 
   get hasConnected() { return this.#connection.hasConnected; }
 
+  get isBusy() { return this.#isBusy; }
+
   get isReady() { return !this.#isBusy && this.hasConnected && this.isOpen; }
 
   /**
    * Writes a request at once. The connection must be ready. After a timeout, `onOutcome` is called
    * again with the late outcome.
-   * @type {(path: string, token: string | undefined, body: string, onOutcome: OnOutcome) => void}
+   * @type {(path: string, token: string | undefined, body: string, isRelease: boolean, onOutcome: OnOutcome) => void}
    */
-  post(path, token, body, onOutcome) {
+  post(path, token, body, isRelease, onOutcome) {
     this.#isBusy = true;
     this.#idlePeriods = 0;
     this.#timer.refresh();
@@ -67,6 +69,7 @@ export class DirectConnection {
       if (this.#isRetired) this.destroy();
       onOutcome(outcome);
     });
+    exchange.isRelease = isRelease;
     this.#onTimeout = () => {
       exchange.close(CALL_TIMEOUT);
       onOutcome(withFailureDetails(new Unavailable("the request timed out"), { isTimeout: true }));
