@@ -71,7 +71,8 @@ test("the retry settings become one wait, and the request does not reveal the va
   for (const retryCount of [0, -1]) await redlock.acquire(["a"], 9_000, { retryCount });
   await sim.sleep(20_000);
 
-  assert.deepEqual(sim.calls("Acquire").map(({ message }) => message.wait), ["2.000s", "0.000s", "10.000s"]);
+  const waits = sim.calls("Acquire").map(({ message }) => [message.wait, message.furtherWait]);
+  assert.deepEqual(waits, [["1.500s", "0.500s"], ["0.000s", undefined], ["1.500s", "315360000.000s"]]);
   assert(!JSON.stringify(sim.calls("Acquire")).includes(value));
   assert.deepEqual([sim.times("Renew"), sim.times("Release")], [[], []]);
 }));
