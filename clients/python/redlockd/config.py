@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from .errors import Invalid, sanitize
+from .errors import Error, Invalid, Unavailable, sanitize
 from .interrupts import reraise_interrupt
 
 DEFAULT_SERVER = "http://127.0.0.1:50051"
@@ -29,7 +29,7 @@ class Address:
     socket: str = ""
 
 
-@dataclass(frozen=True)
+@dataclass
 class Credentials:
     """TLS and token settings. Files are checked on each use, so rotation needs no restart."""
 
@@ -42,17 +42,23 @@ class Credentials:
     def __post_init__(self) -> None:
         if bool(self.cert_file) != bool(self.key_file):
             raise Invalid("a client certificate requires both cert_file and key_file")
+        # The error for an unusable file. One that has worked before may be in the middle of a
+        # rotation, so the call is then retried.
+        self._tls_error: type[Error] = Invalid
+        self._token_error: type[Error] = Invalid
 
     def tls(self) -> ssl.SSLContext:
         """Returns the TLS context for a new connection."""
         files = (self.ca_file, self.cert_file, self.key_file)
         try:
-            return _tls_context(files, tuple(Path(file).stat().st_mtime_ns for file in files if file))
+            context = _tls_context(files, tuple(Path(file).stat().st_mtime_ns for file in files if file))
         except (OSError, ssl.SSLError) as error:
             reraise_interrupt(error)
-            raise Invalid(
+            raise self._tls_error(
                 f"failed to load the TLS files {', '.join(file for file in files if file)}: {error}"
             ) from None
+        self._tls_error = Unavailable
+        return context
 
     def token(self) -> str | None:
         """Reads the bearer token. Returns `None` if no token file is configured."""
@@ -65,9 +71,12 @@ class Credentials:
             reraise_interrupt(error)
             # Omit the decoding error, because it could quote part of the secret.
             reason = error.strerror if isinstance(error, OSError) else "not valid UTF-8"
-            raise Invalid(f"token file {self.token_file}: {reason}") from None
+            raise self._token_error(f"token file {self.token_file}: {reason}") from None
         if not token or not all("!" <= character <= "~" for character in token):
-            raise Invalid(f"token file {self.token_file}: expected one token of printable ASCII without spaces")
+            raise self._token_error(
+                f"token file {self.token_file}: expected one token of printable ASCII without spaces"
+            )
+        self._token_error = Unavailable
         return token
 
 

@@ -7,7 +7,7 @@ import unittest
 from pathlib import Path
 from unittest.mock import patch
 
-from mock_case import LONG_CALL_TIMEOUT, MockTestCase
+from mock_case import CONTENDED, LONG_CALL_TIMEOUT, MockTestCase, override
 from mock_proxy import Mock, granted, lock_service
 
 import redlockd
@@ -143,6 +143,35 @@ class Credentials(ErrorTestCase):
             with self.assertRaises(redlockd.Invalid):
                 redlockd.Client("https://a", cert_file="a")
             self.assertIn("ca.pem", self.error("https://127.0.0.1:1", redlockd.Invalid, ca_file="ca.pem"))
+
+    def test_lead_outlasts_a_token_file_that_is_being_rewritten(self):
+        def contend_and_empty_the_file(message):
+            file.write_text("")
+            return CONTENDED
+
+        def token(credentials, token=config.Credentials.token):
+            try:
+                return token(credentials)
+            except redlockd.Error as error:
+                failures.append(error)
+                if len(failures) == 4:  # Both proxies have been tried twice.
+                    file.write_text("new")
+                raise
+
+        file, failures = Path(self.enter(tempfile.TemporaryDirectory())) / "token", []
+        file.write_text("old")
+        self.enter(patch.object(config.Credentials, "token", token))
+        handler = override(acquire=[contend_and_empty_the_file, None])
+        client = self.client(self.start(handler), self.start(handler), token_file=str(file))
+        self.assertEqual(client.lead("a", lambda lease: "led"), "led")
+
+    def test_tls_file_that_has_worked_causes_retries(self):
+        file = Path(self.enter(tempfile.TemporaryDirectory())) / "ca.pem"
+        file.touch()
+        credentials = config.Credentials(ca_file=str(file))
+        with patch.object(config, "_tls_context"):
+            credentials.tls()
+        self.assertRaisesRegex(redlockd.Unavailable, "ca.pem", credentials.tls)
 
 
 if __name__ == "__main__":
