@@ -4,18 +4,18 @@ import contextlib
 import enum
 import functools
 import importlib.util
-import inspect
 import itertools
 import logging
 import subprocess
 import sys
+import tempfile
 import unittest
 from collections.abc import Iterator
 from typing import Any, Callable
 from unittest.mock import patch
 
 from awaited import awaited
-from redis_servers import Deployment, redis
+from redis_servers import Deployment, connect, redis
 
 from redlockd import redis_py
 from redlockd.redis_py import plain_commands
@@ -87,6 +87,21 @@ class OneRedis(WarningCase):
                     self.assertEqual(pipeline.execute(), [None if command == "get" else 0])
                     self.assertEqual(len(warnings), 1)
 
+    def test_the_same_key_on_another_server_is_no_lock(self) -> None:
+        port = self.deployment.start_redis()
+        cache = self.stack.enter_context(connect(port))
+        async_cache = self.stack.enter_context(awaited(functools.partial(connect, port)))
+        for client in self.clients():
+            with self.installed() as warnings:
+                self.use_lock("job", client)
+                for other in (cache, async_cache):
+                    other.delete("job")
+                    other.pipeline().delete("job").execute()
+                self.assertEqual(warnings, [])
+
+                self.redis.delete("job")
+                self.assertEqual(len(warnings), 1)
+
     def test_the_calls_of_a_lock_cause_no_warning(self) -> None:
         for client, stage, timeout in itertools.product(self.clients(), ("redis", "both"), (60, None)):
             with self.installed(stage) as warnings:
@@ -142,6 +157,50 @@ class Rules(WarningCase):
             self.redis.publish("job", "done")
         self.assertEqual(warnings, [])
 
+    def test_a_server_is_recognized_behind_each_kind_of_address(self) -> None:
+        path = self.stack.enter_context(tempfile.TemporaryDirectory()) + "/socket"
+        port = self.deployment.start_redis("--unixsocket", path)
+        sentinel = redis.Sentinel([])
+        sentinel.discover_master = lambda service: ("127.0.0.1", port)
+
+        pairs = [
+            (connect(port), redis.from_url(f"redis://localhost:{port}")),
+            (redis.Redis(unix_socket_path=path), redis.from_url(f"unix://{path}")),
+            (sentinel.master_for("locks"), sentinel.master_for("locks")),
+        ]
+        for locks, same_server in pairs:
+            with self.subTest(locks), locks, same_server, self.installed() as warnings:
+                self.use_lock("job", locks)
+                self.redis.get("job")
+                self.assertEqual(warnings, [])
+
+                self.use_lock("job")
+                same_server.get("job")
+                self.assertEqual(len(warnings), 1)
+
+    @unittest.skipUnless(importlib.util.find_spec("opentelemetry"), "OpenTelemetry is not installed")
+    def test_tracing_can_be_switched_off_and_on_around_the_warnings(self) -> None:
+        self.run_program("""
+from opentelemetry.instrumentation.redis import RedisInstrumentor
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+spans, provider, client = InMemorySpanExporter(), TracerProvider(), redis.from_url(url)
+provider.add_span_processor(SimpleSpanProcessor(spans))
+redlockd.redis_py.uninstall()
+RedisInstrumentor().instrument(tracer_provider=provider)
+redlockd.redis_py.install()
+RedisInstrumentor().uninstrument()
+client.get("untraced")
+RedisInstrumentor().instrument(tracer_provider=provider)
+client.get("traced")
+assert len(spans.get_finished_spans()) == 1
+with client.lock("shop:job", timeout=60):
+    pass
+print("end of the quiet part", file=sys.stderr)
+client.delete("shop:job")
+""")
+
     def test_a_refused_acquire_also_makes_a_key_watched(self) -> None:
         self.redis.set("taken", "rival")
         with self.installed() as warnings:
@@ -179,12 +238,16 @@ class Rules(WarningCase):
 
     def test_uninstall_and_the_last_stage_restore_the_clients(self) -> None:
         def methods() -> list[object]:
-            return [each.execute_command for each in (redis.Redis, redis.asyncio.Redis, redis.client.Pipeline)]
+            return [
+                redis.Connection.send_command,
+                redis.Connection.pack_commands,
+                redis.asyncio.Connection.pack_command,
+            ]
 
         originals = methods()
         with self.installed("redis"):
             redis_py.install(stage="both", namespace="shop", client=self.locks)
-            self.assertEqual([inspect.iscoroutinefunction(each) for each in methods()], [False, True, False])
+            self.assertTrue(set(methods()).isdisjoint(originals))
         self.assertEqual(methods(), originals)
 
         with self.installed():
@@ -192,13 +255,14 @@ class Rules(WarningCase):
             self.assertEqual(methods(), originals)
 
     def test_uninstall_keeps_a_later_wrapper_and_ends_the_warnings(self) -> None:
-        self.addCleanup(setattr, redis.Redis, "execute_command", redis.Redis.execute_command)
+        target = redis.connection.AbstractConnection
+        self.addCleanup(setattr, target, "send_command", target.send_command)
         with self.installed() as warnings:
             self.use_lock("job")
-            inner = redis.Redis.execute_command
-            tracer = redis.Redis.execute_command = lambda *arguments, **options: inner(*arguments, **options)
+            inner = target.send_command
+            tracer = target.send_command = lambda *arguments, **options: inner(*arguments, **options)
             redis_py.uninstall()
-            self.assertIs(redis.Redis.execute_command, tracer)
+            self.assertIs(target.send_command, tracer)
             self.assertIsNone(self.redis.get("job"))
         self.assertEqual(warnings, [])
 

@@ -7,33 +7,36 @@ an `EXISTS` finds no lock.
 from __future__ import annotations
 
 import functools
-import inspect
 import logging
 import sys
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Callable, NamedTuple
 
-import redis.asyncio.client
-import redis.asyncio.cluster
-import redis.client
-import redis.cluster
+import redis.asyncio.connection
+import redis.connection
 
 from ..interrupts import reraise_interrupt
-from . import library
+from . import library, servers
 
 #: The number of recently used locks whose keys are watched.
 MAX_WATCHED_KEYS = 10_000
 
+# Limit on the servers, or clients of a Redis Cluster, on which one key is watched.
+_MAX_SERVERS_PER_KEY = 16
+
 #: Whether the current thread or task is sending a lock's own command.
 is_own_command: ContextVar[bool] = ContextVar("redlockd.redis_py.plain_commands", default=False)
 
-_MODULES = (redis.client, redis.cluster, redis.asyncio.client, redis.asyncio.cluster)
-_CLIENTS = ("Redis", "Pipeline", "RedisCluster", "ClusterPipeline")
-# In newer versions of redis-py, a cluster pipeline passes some commands straight to its strategy.
-_STRATEGIES = ("AbstractStrategy", "PipelineStrategy", "TransactionStrategy")
+# The methods through which every command passes. Tracing libraries wrap the client's
+# `execute_command` instead, and cannot remove their wrapper from below another one.
+_HOOKS = (
+    (redis.connection, "send_command"),
+    (redis.connection, "pack_commands"),
+    (redis.asyncio.connection, "pack_command"),
+)
 
 # The packages that only pass a command on. A warning names their caller.
 _FORWARDING_PACKAGES = {"redis", "redlockd", "django_redis", "ddtrace", "opentelemetry", "sentry_sdk"}
@@ -79,33 +82,37 @@ class _Watcher:
     """The state from `start` to `stop`. It has no mutex, which a fork or an interrupt could leave locked."""
 
     def __init__(self) -> None:
-        #: The hashes of `(database, key)`, oldest first. A key itself can have any size.
-        self.keys: OrderedDict[int, None] = OrderedDict()
+        #: The servers of each lock by the hash of `(database, key)`, oldest first. A key can have any size.
+        self.keys: OrderedDict[int, tuple[Hashable, ...]] = OrderedDict()
         #: The commands about which there has been no warning.
         self.rules = dict(_RULES)
-        #: The original `execute_command` of each class, and its replacement.
-        self.methods: dict[type, tuple[object, object]] = {}
+        #: The original of each hook, and its replacement.
+        self.methods: dict[tuple[type, str], tuple[object, object]] = {}
 
     def remember(self, lock: Any) -> None:
         key = _to_text(library.find_key_prefix(lock.redis)) + _to_text(lock.name)
         entry = hash((library.find_database(lock.redis), key))
-        self.keys[entry] = None
+        server, known = servers.identify(lock.redis), self.keys.get(entry, ())
+        self.keys[entry] = known if server in known else (server, *known)[:_MAX_SERVERS_PER_KEY]
         self.keys.move_to_end(entry)
         if len(self.keys) > MAX_WATCHED_KEYS:
             self.keys.popitem(last=False)
 
-    def check(self, client: object, arguments: Sequence[Any]) -> None:
+    def check(self, connection: Any, arguments: Sequence[Any]) -> None:
         command = _to_text(arguments[0]).upper()
         rule = self.rules.get(command)
         if rule is None or is_own_command.get():
             return
 
-        database = library.find_database(client)
         for key in arguments[rule.keys or slice(3, 3 + int(arguments[2]))]:
             # Removing the rule selects one thread, and lets a log handler itself use Redis.
-            if hash((database, _to_text(key))) in self.keys and self.rules.pop(command, None) is not None:
+            if self._is_lock(connection, _to_text(key)) and self.rules.pop(command, None) is not None:
                 message = "lock %.200r: %s%s reaches only the key in Redis, and not redlockd's lock; %s"
                 _log.warning(message, _to_text(key), command, _describe_caller(), rule.advice)
+
+    def _is_lock(self, connection: Any, key: str) -> bool:
+        known = self.keys.get(hash((int(connection.db or 0), key)), ())
+        return any(servers.leads_to(connection, server) for server in known)
 
 
 _watcher: _Watcher | None = None
@@ -117,12 +124,13 @@ def start() -> None:
     if _watcher is not None:
         return
     _watcher = watcher = _Watcher()
-    for target in {getattr(module, name, object) for module in _MODULES for name in _CLIENTS + _STRATEGIES}:
-        original = vars(target).get("execute_command")
+    for module, name in _HOOKS:
+        target = module.AbstractConnection
+        original = vars(target).get(name)
         if hasattr(original, "__get__"):  # A mock is no method, and would receive an extra argument.
-            wrapper = _wrap(target.execute_command, watcher)  # type: ignore[union-attr]
-            watcher.methods[target] = original, wrapper
-            target.execute_command = wrapper  # type: ignore[union-attr]
+            wrapper = _wrap(getattr(target, name), watcher, is_pipeline=name == "pack_commands")
+            watcher.methods[target, name] = original, wrapper
+            setattr(target, name, wrapper)
 
 
 def stop() -> None:
@@ -133,10 +141,10 @@ def stop() -> None:
         return
     watcher.keys.clear()
     watcher.rules.clear()
-    for target, (original, wrapper) in watcher.methods.items():
-        # A tracing library may have wrapped the method since. Our wrapper then stays, and does nothing.
-        if vars(target).get("execute_command") is wrapper:
-            target.execute_command = original  # type: ignore[attr-defined]
+    for (target, name), (original, wrapper) in watcher.methods.items():
+        # Another library may have wrapped the method since. Our wrapper then stays, and does nothing.
+        if vars(target).get(name) is wrapper:
+            setattr(target, name, original)
 
 
 def watch(lock: Any) -> None:
@@ -148,24 +156,25 @@ def watch(lock: Any) -> None:
             reraise_interrupt(error)
 
 
-def _wrap(execute: Callable[..., Any], watcher: _Watcher) -> Callable[..., Any]:
-    def check(client: object, arguments: Sequence[object]) -> None:
+def _wrap(method: Callable[..., Any], watcher: _Watcher, is_pipeline: bool) -> Callable[..., Any]:
+    def check(connection: object, arguments: Sequence[object]) -> None:
         try:
             if watcher.keys:
-                watcher.check(client, arguments)
+                watcher.check(connection, arguments)
         except Exception as error:  # redis-py reports invalid arguments itself.
             reraise_interrupt(error)
 
-    def call(client: object, /, *arguments: object, **options: object) -> Any:
-        check(client, arguments)
-        return execute(client, *arguments, **options)
+    def call(connection: object, /, *arguments: object, **options: object) -> Any:
+        check(connection, arguments)
+        return method(connection, *arguments, **options)
 
-    async def call_async(client: object, /, *arguments: object, **options: object) -> Any:
-        check(client, arguments)
-        return await execute(client, *arguments, **options)
+    def call_with_pipeline(connection: object, /, commands: Iterable[Sequence[object]]) -> Any:
+        commands = list(commands)
+        for arguments in commands:
+            check(connection, arguments)
+        return method(connection, commands)
 
-    # `mock.patch` and tracing libraries inspect the kind of function.
-    return functools.wraps(execute)(call_async if inspect.iscoroutinefunction(execute) else call)
+    return functools.wraps(method)(call_with_pipeline if is_pipeline else call)
 
 
 def _to_text(value: object) -> str:
