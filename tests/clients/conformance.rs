@@ -145,6 +145,9 @@ pub fn request(client: &Client, command: &Value) -> LockRequest {
     if command["subtree"] == true {
         request = request.subtree();
     }
+    if command["take_over"] == true {
+        request = request.take_over();
+    }
     if command["reentrant"] == true {
         request = request.reentrant();
     }

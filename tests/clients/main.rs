@@ -22,6 +22,7 @@ mod sigterm;
 #[path = "../support/mod.rs"]
 mod support;
 mod table;
+mod take_over;
 mod until_success;
 
 /// Generates one test for each scenario in `$module`. `$prepare` turns the client's program into

@@ -5,6 +5,8 @@ use std::time::Duration;
 use clap::Args;
 use rand::TryRngCore;
 use rand::rngs::OsRng;
+use redlock_client::TRIAL_WAIT;
+use redlock_client::take_over::{self, TakeOver};
 use redlock_proto::acquire_response::Outcome;
 use redlock_proto::granted::Fencing;
 use redlock_proto::lock_service_client::LockServiceClient;
@@ -28,12 +30,6 @@ use redlockd_format::holder::{hold_terms, other_holders, owner_label};
 /// Maximum time that one acquire request waits for the lock. Longer waits are split into several
 /// requests, because load balancers end a long request: Envoy does after 15 s.
 const WAIT_SLICE: Duration = Duration::from_secs(10);
-
-/// Maximum time that the first acquire request waits if several proxies are configured.
-///
-/// A proxy reports that it has no quorum only when the wait ends. A short first wait therefore lets
-/// the command move on to the next proxy sooner.
-const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
 /// The time for which a failed acquire is abandoned again while no proxy can serve that request. It
 /// is also the timeout of each call.
@@ -67,6 +63,13 @@ pub struct AcquireArgs {
 /// Acquires the lock and prints its lock ID and fencing token. If another client holds the lock,
 /// prints that holder instead.
 pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
+    if args.lock.take_over {
+        let LockArgs { shared, subtree, slots, .. } = args.lock;
+        let is_plain = args.names.len() == 1 && !shared && !subtree && slots.unwrap_or(1) == 1;
+        take_over::check(is_plain, args.wait)
+            .map_err(|problem| CliError::usage(format!("--take-over: {problem}")))?;
+    }
+
     let awaited = AwaitedLock::new(&args.client.servers, &args.names, Some(&args.lock));
     let acquire = send_acquire(&args.client, build_request(&args), args.wait, args.quiet);
     let is_silent = args.quiet || args.wait.is_zero();
@@ -131,9 +134,7 @@ async fn print_or_release(
 
     // Without the lock ID the caller could never release the lock, so release it here.
     let release = proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() };
-    args.client
-        .call(async |calls| LockServiceClient::new(calls).release(release.clone()).await)
-        .await?;
+    args.client.release(release).await?;
     Err(error)
 }
 
@@ -150,9 +151,10 @@ pub(crate) async fn send_acquire(
 ) -> Result<Outcome, CliError> {
     let mut acquire = SlicedAcquire {
         started: clock::now(),
+        take_over: if request.take_over { TakeOver::Finding } else { TakeOver::Done },
         request: proto::AcquireRequest { request_id: request_id()?.to_vec().into(), ..request },
         wait,
-        slice: if client.proxies()?.len() > 1 { FIRST_WAIT_SLICE } else { WAIT_SLICE },
+        slice: TRIAL_WAIT,
         attempts: 0,
         continues_at: None,
         proxy: 0,
@@ -178,6 +180,7 @@ fn may_have_run(status: &Status) -> bool {
 struct SlicedAcquire {
     started: Instant,
     request: proto::AcquireRequest,
+    take_over: TakeOver,
     /// The limit for the wait of all attempts together.
     wait: Duration,
     /// The limit for the wait of the next attempt.
@@ -214,11 +217,15 @@ impl SlicedAcquire {
             // A higher attempt takes over the lease of a copy of this request.
             if refusal.held_by_same_request && !has_retried_copy {
                 has_retried_copy = true;
-            } else if self.should_continue() {
-                self.slice = WAIT_SLICE;
-            } else {
+                continue;
+            }
+
+            let is_wait_over = self.time_left().is_zero();
+            let must_revoke = self.take_over.on_contended(&refusal.owner, is_wait_over);
+            if !must_revoke && !self.should_continue() {
                 return Ok(outcome);
             }
+            self.slice = WAIT_SLICE;
         }
     }
 
@@ -237,11 +244,7 @@ impl SlicedAcquire {
                 Ok((proxy, Some(Outcome::Granted(granted)))) => {
                     let release =
                         proto::ReleaseRequest { lock_id: granted.lock_id, keep_for: None };
-                    let _ = client
-                        .call_from(proxy, retry, ABANDON_TIMEOUT, async |calls| {
-                            LockServiceClient::new(calls).release(release.clone()).await
-                        })
-                        .await;
+                    let _ = client.release_from(proxy, retry, ABANDON_TIMEOUT, release).await;
                     return;
                 }
                 Ok((_, Some(Outcome::Contended(refusal)))) if refusal.held_by_same_request => {}
@@ -276,17 +279,17 @@ impl SlicedAcquire {
         let mut request = self.request.clone();
         request.attempt = self.attempts;
 
-        // A takeover needs a wait, even at the last proxy.
-        let min_wait = self.wait.min(Duration::from_millis(1));
-        let wait = self.time_left().min(self.slice).max(min_wait);
+        let time_left = self.time_left();
+        let wait = self.take_over.start_attempt(time_left.min(self.slice));
         request.wait = Some(proto_duration(wait));
+        request.take_over = self.take_over.revokes();
 
-        let further_wait = self.time_left().saturating_sub(self.slice).min(proto::UNLIMITED_WAIT);
+        let further_wait = time_left.saturating_sub(wait).min(proto::UNLIMITED_WAIT);
         self.continues_at = None;
         if !further_wait.is_zero() {
             request.further_wait = Some(proto_duration(further_wait));
             // A proxy ends a wait early if it has become pointless.
-            self.continues_at = Some(clock::now() + self.slice / 2);
+            self.continues_at = Some(clock::now() + wait / 2);
         }
         if self.attempts > 1 {
             request.waited = Some(proto_duration(clock::now() - self.started));
@@ -410,6 +413,7 @@ mod tests {
         let mut acquire = SlicedAcquire {
             started: clock::now(),
             request: proto::AcquireRequest::default(),
+            take_over: TakeOver::Done,
             wait: Duration::from_secs(3_600),
             slice: WAIT_SLICE,
             attempts: 1,

@@ -4,8 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use futures::StreamExt;
 use futures::future::join_all;
-use redlock_client::address::{Calls, ConnectError, Proxy, reason};
+use futures::stream::FuturesUnordered;
+use redlock_client::address::{Calls, ConnectError, Proxy};
+use redlock_client::connection::{self, OnClose};
+use redlock_proto::lock_service_client::LockServiceClient;
+use redlock_proto::{ReleaseRequest, ReleaseResponse};
 use redlock_types::clock;
 use tonic::{Response, Status};
 
@@ -57,8 +62,15 @@ impl Retry {
     pub(crate) const NEVER: Self = Self { wait: Duration::ZERO, is_quiet: true };
 }
 
+/// The limits of a call at one proxy.
+#[derive(Clone, Copy)]
+struct Attempt {
+    timeout: Duration,
+    on_close: OnClose,
+}
+
 impl ClientArgs {
-    pub(crate) fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
+    fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
         let servers = self.servers.list();
         let credentials = Arc::new(self.servers.credentials());
         let proxies = servers.iter().map(|url| Proxy::parse(url, &credentials));
@@ -84,6 +96,7 @@ impl ClientArgs {
         timeout: Duration,
     ) -> Result<Calls, CliError> {
         let proxies = self.proxies()?;
+        connection::prefetch_fallbacks(&proxies);
         let ends = clock::now().checked_add(wait);
 
         loop {
@@ -103,7 +116,7 @@ impl ClientArgs {
     }
 
     /// Sends a unary gRPC call to the first proxy that can serve it. Skips any proxy that has no
-    /// quorum or closes the connection.
+    /// quorum, closes the connection or times out, so the call must be safe to repeat.
     pub(crate) async fn call<T>(
         &self,
         call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
@@ -120,9 +133,80 @@ impl ClientArgs {
         first: usize,
         retry: Retry,
         timeout: Duration,
+        call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
+    ) -> Result<(usize, T), CliError> {
+        self.call_in_turn(first, retry, Attempt { timeout, on_close: OnClose::Reset }, call).await
+    }
+
+    /// Sends a release like [`Self::call`].
+    pub(crate) async fn release(
+        &self,
+        request: ReleaseRequest,
+    ) -> Result<ReleaseResponse, CliError> {
+        self.release_from(0, Retry::NEVER, REQUEST_TIMEOUT, request).await
+    }
+
+    /// Sends a release like [`Self::call_from`]. Unlike other calls, it may arrive after this
+    /// process has exited.
+    pub(crate) async fn release_from(
+        &self,
+        first: usize,
+        retry: Retry,
+        timeout: Duration,
+        request: ReleaseRequest,
+    ) -> Result<ReleaseResponse, CliError> {
+        let attempt = Attempt { timeout, on_close: OnClose::Deliver };
+        let release = async |calls| LockServiceClient::new(calls).release(request.clone()).await;
+        let (_, response) = self.call_in_turn(first, retry, attempt, release).await?;
+        Ok(response)
+    }
+
+    /// Sends a read-only call to all proxies at once, and returns the first successful response.
+    ///
+    /// Without one, returns a proxy's error, or else that of a failed connection. Returns `None` if
+    /// all proxies are silent for `time_limit`.
+    pub(crate) async fn call_all<T>(
+        &self,
+        time_limit: Duration,
+        call: impl AsyncFn(Calls) -> Result<Response<T>, Status>,
+    ) -> Option<Result<T, CliError>> {
+        let proxies = match self.proxies() {
+            Ok(proxies) => proxies,
+            Err(error) => return Some(Err(error)),
+        };
+        let attempts = proxies.iter().map(async |proxy| {
+            let calls = calls(proxy, REQUEST_TIMEOUT).await;
+            Ok(call(calls.map_err(|why| format!("{proxy}: {why}"))?).await)
+        });
+        let results = attempts.collect::<FuturesUnordered<_>>();
+        let mut results = std::pin::pin!(results.take_until(tokio::time::sleep(time_limit)));
+
+        let mut failures = Vec::<String>::new();
+        let mut errors = Vec::new();
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(Ok(response)) => return Some(Ok(response.into_inner())),
+                Ok(Err(status)) => errors.push(CliError::from(status)),
+                Err(failure) => failures.push(failure),
+            }
+        }
+
+        if !failures.is_empty() {
+            errors.push(connect_error(ConnectError::Unreachable(failures.join("; "))));
+        }
+        // A denial or a rate limit shows that there is no outage.
+        errors.into_iter().min_by_key(|error| error.code == ExitCode::UNAVAILABLE).map(Err)
+    }
+
+    async fn call_in_turn<T>(
+        &self,
+        first: usize,
+        retry: Retry,
+        attempt: Attempt,
         mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
     ) -> Result<(usize, T), CliError> {
         let proxies = self.proxies()?;
+        connection::prefetch_fallbacks(&proxies);
         let ends = clock::now().checked_add(retry.wait);
         let mut notice = OutageNotice::new();
 
@@ -132,7 +216,7 @@ impl ClientArgs {
             let mut first_refusal = None;
             let rotated = proxies.iter().enumerate().cycle().skip(first).take(proxies.len());
             for (index, proxy) in rotated {
-                let calls = match calls(proxy, timeout).await {
+                let calls = match connection::open(proxy, attempt.timeout, attempt.on_close).await {
                     Ok(calls) => calls,
                     Err(why) => {
                         failures.push(format!("{proxy}: {why}"));
@@ -142,7 +226,7 @@ impl ClientArgs {
 
                 match call(calls).await.map_err(CliError::from) {
                     Ok(response) => return Ok((index, response.into_inner())),
-                    Err(error) if error.code == ExitCode::UNAVAILABLE => {
+                    Err(error) if error.needs_another_proxy() => {
                         first_refusal.get_or_insert(error);
                     }
                     Err(error) => return Err(error),
@@ -187,8 +271,6 @@ impl ClientArgs {
     }
 }
 
-pub(crate) async fn calls(proxy: &Proxy, timeout: Duration) -> Result<Calls, String> {
-    let endpoint = proxy.endpoint()?.connect_timeout(Duration::from_secs(5)).timeout(timeout);
-    let channel = endpoint.connect().await.map_err(|error| reason(&error))?;
-    proxy.calls(channel)
+async fn calls(proxy: &Proxy, timeout: Duration) -> Result<Calls, String> {
+    connection::open(proxy, timeout, OnClose::Reset).await
 }

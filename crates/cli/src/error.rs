@@ -3,6 +3,7 @@
 use std::fmt;
 
 use redlock_client::address::{ConnectError, reason};
+use redlock_client::connection::describe_unanswered_ping;
 use redlock_types::tls_error::{self, TlsOptionNames};
 use tonic::{Code, Status, TimeoutExpired};
 use tonic_types::StatusExt;
@@ -36,6 +37,8 @@ pub struct CliError {
     pub code: ExitCode,
     /// The request field that the proxy rejected, if its status names one.
     pub(crate) invalid_field: Option<String>,
+    /// Whether this client gave up a call after its timeout.
+    is_timeout: bool,
 }
 
 impl fmt::Display for CliError {
@@ -46,7 +49,14 @@ impl fmt::Display for CliError {
 
 impl CliError {
     pub(crate) fn new(code: ExitCode, text: String) -> Self {
-        Self { text, code, invalid_field: None }
+        Self { text, code, invalid_field: None, is_timeout: false }
+    }
+
+    /// Returns whether the proxy cannot serve the call, although another one might.
+    ///
+    /// That includes a timeout, because a load balancer responds to pings for a hung proxy.
+    pub(crate) fn needs_another_proxy(&self) -> bool {
+        self.code == ExitCode::UNAVAILABLE || self.is_timeout
     }
 
     pub(crate) fn usage(text: impl Into<String>) -> Self {
@@ -76,7 +86,7 @@ impl From<Status> for CliError {
             _ => ExitCode::SOFTWARE,
         };
         let text = format!("{}: {}", code_name(status.code()), with_flag_names(status.message()));
-        Self { text, code, invalid_field: invalid_field(&status) }
+        Self { text, code, invalid_field: invalid_field(&status), is_timeout: is_timeout(&status) }
     }
 }
 
@@ -90,6 +100,12 @@ pub(crate) fn explain_unimplemented(status: Status) -> Status {
     }
 }
 
+fn is_timeout(status: &Status) -> bool {
+    let mut causes =
+        std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+    causes.any(|cause| cause.is::<TimeoutExpired>())
+}
+
 fn invalid_field(status: &Status) -> Option<String> {
     let violations = status.get_details_bad_request()?.field_violations;
     violations.into_iter().next().map(|violation| violation.field)
@@ -98,6 +114,10 @@ fn invalid_field(status: &Status) -> Option<String> {
 /// Describes a call that failed between this client and the proxy. Returns `None` for a timeout,
 /// and for a status that the proxy sent.
 fn describe_transport_failure(status: &Status) -> Option<String> {
+    if let Some(text) = describe_unanswered_ping(status) {
+        return Some(text);
+    }
+
     // Tonic reports an HTML error page as a bad compression flag, without a typed error. Such a
     // page means that an intermediary ended the call with an HTTP status.
     if status.code() == Code::Internal && status.message().contains("compression flag") {
@@ -115,9 +135,9 @@ fn describe_transport_failure(status: &Status) -> Option<String> {
         return Some(format!("{why}; {remedy}"));
     }
 
-    let mut causes = std::iter::successors(Some(source), |cause| cause.source());
-    let is_timeout = causes.any(|cause| cause.is::<TimeoutExpired>());
-    if matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal) && !is_timeout {
+    if matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal)
+        && !is_timeout(status)
+    {
         return Some(format!("the connection closed without a response ({why}); {CLOSED_REMEDY}"));
     }
     None
@@ -192,7 +212,10 @@ mod tests {
     #[test]
     fn a_timeout_is_recognized_by_its_type() {
         let timeout = Status::from_error(Box::new(TimeoutExpired(())));
-        assert_eq!(CliError::from(timeout).code, ExitCode::TEMPORARY);
+        let timeout = CliError::from(timeout);
+        assert_eq!(timeout.code, ExitCode::TEMPORARY);
+        assert!(timeout.needs_another_proxy());
+        assert!(!CliError::from(Status::resource_exhausted("")).needs_another_proxy());
 
         let closed = Status::from_error("closed by timeout.example".into());
         assert_eq!(CliError::from(closed).code, ExitCode::UNAVAILABLE);

@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::Args;
 use redlock_proto::acquire_response::Outcome;
 use redlock_proto::hold_service_client::HoldServiceClient;
-use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{self as proto, proto_duration};
 use redlock_types::{clock, text};
 
@@ -92,10 +91,7 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
 
     // The hold is in force already. The release only shows others that no process holds the lease.
     let release = proto::ReleaseRequest { lock_id: granted.lock_id, keep_for: granted.hold_for };
-    let _ = args
-        .client
-        .call(async |calls| LockServiceClient::new(calls).release(release.clone()).await)
-        .await;
+    let _ = args.client.release(release).await;
     Ok(print_held(&args).await)
 }
 

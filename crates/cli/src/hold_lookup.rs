@@ -53,15 +53,15 @@ pub(crate) async fn find_holder(
     Some((holder, response.votes))
 }
 
-/// Reads the state of the lock `name`, without retries. Returns `None` after `LOOKUP_TIMEOUT`.
+/// Reads the state of the lock `name`, without retries. Returns `None` if no proxy responds.
 pub(crate) async fn get_once(
     servers: &ServerOptions,
     name: &str,
 ) -> Option<Result<GetResponse, CliError>> {
     let client = ClientArgs { servers: servers.clone(), output: OutputFormat::Text };
     let request = GetRequest { name: name.to_owned(), ..Default::default() };
-    let get = client.call(async |calls| LockServiceClient::new(calls).get(request.clone()).await);
-    tokio::time::timeout(LOOKUP_TIMEOUT, get).await.ok()
+    let get = async |calls| LockServiceClient::new(calls).get(request.clone()).await;
+    client.call_all(LOOKUP_TIMEOUT, get).await
 }
 
 /// Reads the state of the lock `name`, with retries. Use it if a decision depends on the result.
@@ -75,9 +75,8 @@ pub(crate) async fn get(servers: &ServerOptions, name: &str) -> Result<GetRespon
 /// if the proxy is too old to report the limit.
 pub(crate) async fn max_hold(servers: &ServerOptions) -> Option<Duration> {
     let client = ClientArgs { servers: servers.clone(), output: OutputFormat::Text };
-    let call = client
-        .call(async |calls| OperatorServiceClient::new(calls).who_am_i(WhoAmIRequest {}).await);
-    let response = tokio::time::timeout(LIMIT_TIMEOUT, call).await.ok()?.ok()?;
+    let call = async |calls| OperatorServiceClient::new(calls).who_am_i(WhoAmIRequest {}).await;
+    let response = client.call_all(LIMIT_TIMEOUT, call).await?.ok()?;
     from_proto(response.max_hold)
 }
 

@@ -22,7 +22,8 @@ pub(crate) struct LockArgs {
     /// Reason for holding the lock, shown to anyone who inspects it (at most 256 bytes)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     pub(crate) reason: String,
-    /// Revoke the current holder's lease, then wait for the lock. Requires the `force` permission
+    /// Revoke the current holder's lease, then wait for the lock behind any earlier waiters.
+    /// Requires the `force` permission
     #[arg(long)]
     pub(crate) take_over: bool,
     /// Acquire the lock without a fencing token if the server that issues tokens is unreachable

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{ReleaseOutcome, ReleaseRequest, proto_duration};
 
 use super::{CliError, ClientArgs, ExitCode};
@@ -30,10 +29,7 @@ pub async fn run(args: ReleaseArgs) -> Result<ExitCode, CliError> {
         lock_id: args.lock_id.read()?,
         keep_for: args.keep_for.map(proto_duration),
     };
-    let response = args
-        .client
-        .call(async |calls| LockServiceClient::new(calls).release(request.clone()).await)
-        .await?;
+    let response = args.client.release(request).await?;
 
     let (word, text, code) = match response.outcome() {
         ReleaseOutcome::Released => ("released", "released", ExitCode::DONE),

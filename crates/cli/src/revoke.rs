@@ -1,11 +1,14 @@
 //! The `redlockd revoke` command, with which an operator ends another client's lease.
 
 use clap::Args;
+use redlock_client::address::Calls;
+use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::revoke_response::Outcome;
-use redlock_proto::{Deleted, Ending, RevokeRequest, RevokedHolder};
+use redlock_proto::{Deleted, Ending, GetRequest, RevokeRequest, RevokedHolder};
 use redlock_types::owner::is_drop_in;
 use redlock_types::text;
+use tonic::Status;
 
 use super::{CliError, ClientArgs, ExitCode};
 use crate::error::unexpected_response;
@@ -44,10 +47,11 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
     let if_lease = args.lease.unwrap_or_default();
     let request =
         RevokeRequest { name: args.name.clone(), reason: args.reason, if_lease, now: args.now };
-    let response = args
-        .client
-        .call(async |calls| OperatorServiceClient::new(calls).revoke(request.clone()).await)
-        .await?;
+
+    // The request is sent only once, because a copy could end the next holder's lease.
+    let calls = select_proxy(&args.client, &args.name).await?;
+    let response = OperatorServiceClient::new(calls).revoke(request).await;
+    let response = response.map_err(with_retry_advice)?.into_inner();
 
     let name = text::name(&args.name);
     let outcome = response.outcome.ok_or_else(unexpected_response)?;
@@ -87,6 +91,37 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
 
     args.client.print(json, || lines.join("\n"));
     Ok(if matches!(outcome, Outcome::Free(_)) { ExitCode::CONFLICT } else { ExitCode::DONE })
+}
+
+/// Connects to the first proxy that can read the lock, or else to the first one that responds.
+///
+/// A revocation can work although no read does, for example without the `see` permission.
+async fn select_proxy(client: &ClientArgs, name: &str) -> Result<Calls, CliError> {
+    let request = GetRequest { name: name.to_owned(), ..Default::default() };
+    let mut first_responsive = None;
+
+    let serving = client.call(async |calls: Calls| {
+        let response = LockServiceClient::new(calls.clone()).get(request.clone()).await;
+        // A status with a source error comes from the local transport.
+        if response.as_ref().is_err_and(|status| std::error::Error::source(status).is_none()) {
+            first_responsive.get_or_insert_with(|| calls.clone());
+        }
+        Ok(response?.map(|_| calls))
+    });
+    serving.await.or_else(|error| first_responsive.ok_or(error))
+}
+
+/// Converts the error of a revocation, and adds the next step if its result is unknown.
+fn with_retry_advice(status: Status) -> CliError {
+    let mut error = CliError::from(status);
+    if error.needs_another_proxy() {
+        error.text = format!(
+            "{}. The lease may have been revoked, so check the holder with `redlockd get` before \
+             you retry",
+            error.text.trim_end_matches('.')
+        );
+    }
+    error
 }
 
 fn holder_json(holder: &RevokedHolder) -> JsonObject {

@@ -125,7 +125,7 @@ impl<'a> AwaitedLock<'a> {
     fn describe(&self, obstacle: &Obstacle) -> String {
         let why = match obstacle {
             Obstacle::Error(error) => error,
-            Obstacle::NoResponse => "the proxy does not respond",
+            Obstacle::NoResponse => "no proxy responds",
             Obstacle::NoGrant => {
                 "the lock is free, but has not been granted; check the servers with `redlockd nodes`"
             }

@@ -126,6 +126,19 @@ impl Proxy {
         self.url.strip_prefix(UNIX_SCHEME).map(Path::new)
     }
 
+    /// Returns the host, without the brackets of an IPv6 address, and the port. Returns `None` for
+    /// a `unix:` address.
+    pub(crate) fn host_and_port(&self) -> Option<(String, u16)> {
+        if self.socket().is_some() {
+            return None;
+        }
+
+        let uri = Uri::from_str(&self.url).ok()?;
+        let default_port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
+        let host = uri.host()?.trim_matches(['[', ']']);
+        Some((host.to_owned(), uri.port_u16().unwrap_or(default_port)))
+    }
+
     /// Builds the endpoint for a new connection, reading the TLS files for an `https://` address.
     pub fn endpoint(&self) -> Result<Endpoint, String> {
         let endpoint = Endpoint::from_shared(self.url.clone()).map_err(|error| reason(&error))?;

@@ -358,7 +358,10 @@ impl BackgroundTask {
             return self.on_received(Err("the connection to the proxy was closed".to_owned()));
         };
         // Read the clock before sending, because validity is counted from this time.
-        if let Some(message) = self.machine.next_message(clock::now()) {
+        if let Some(session) = &mut self.session
+            && let Some(message) = self.machine.next_message(clock::now())
+        {
+            session.on_send(&message);
             permit.send(message);
         }
     }

@@ -54,7 +54,9 @@
 //! - `lease_transfer`: passing a lease to another process.
 //! - `state_machine`: the state machine that makes all decisions, without I/O or clock access.
 //! - `send_times`: the send times from which validity is counted.
-//! - `session`: one connection and its stream.
+//! - `take_over`: which attempts of an acquire revoke the holder.
+//! - `connection`: DNS lookups, sockets and pings.
+//! - `session`: one connection's stream.
 //! - `proxy_rotation`: the order and timing of reconnects.
 //! - `background_task`: the task that connects the state machine to a session.
 
@@ -79,6 +81,8 @@ pub mod address;
 mod background_task;
 mod command;
 mod compat;
+#[doc(hidden)]
+pub mod connection;
 mod election;
 pub mod fenced;
 mod lease;
@@ -91,6 +95,8 @@ mod request;
 mod send_times;
 mod session;
 mod state_machine;
+#[doc(hidden)]
+pub mod take_over;
 pub mod testing;
 
 use address::{Credentials, Proxy};
@@ -119,6 +125,12 @@ const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
 /// Smallest value that proxies accept for a lease's TTL or maximum hold time.
 const MIN_TTL: Duration = Duration::from_millis(10);
+
+/// The longest wait of an acquire request until a proxy has reported the lock as held.
+///
+/// It is short because a proxy reports a missing quorum or fencing token only when the wait ends.
+#[doc(hidden)]
+pub const TRIAL_WAIT: Duration = Duration::from_millis(1_500);
 
 /// Average delay before trying all proxies again after none of them could serve a request.
 const PROXY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -227,7 +239,8 @@ impl ClientBuilder {
     }
 
     /// Sets how long [`connect`](Self::connect) keeps retrying if no proxy responds. Default: zero,
-    /// which tries each proxy once.
+    /// which tries each proxy once, but waits up to [`patience`](Self::patience) for a slow DNS
+    /// lookup.
     pub fn wait_for_proxy(mut self, wait: Duration) -> Self {
         self.wait_for_proxy = wait;
         self
@@ -259,12 +272,13 @@ impl ClientBuilder {
             .iter()
             .map(|url| Proxy::parse(url, &credentials))
             .collect::<Result<_, _>>()?;
+        connection::prefetch_fallbacks(&proxies);
 
         let settings =
             StateMachineConfig { retry_timeout: self.patience, proxy_count: proxies.len() };
         let mut machine = LockStateMachine::new(settings, random());
 
-        let deadline = clock::now().checked_add(self.wait_for_proxy);
+        let started = clock::now();
         loop {
             let mut failures = Vec::new();
             for (current, proxy) in proxies.iter().enumerate() {
@@ -279,10 +293,20 @@ impl ClientBuilder {
             }
 
             let retry_at = next_proxy_round();
-            if proxies.is_empty() || deadline.is_some_and(|deadline| retry_at >= deadline) {
+            if proxies.is_empty() || retry_at - started >= self.connect_timeout(&proxies) {
                 return Err(ConnectError::Unreachable(failures.join("; ")));
             }
             clock::sleep_until(retry_at).await;
+        }
+    }
+
+    /// Returns how long `connect` keeps retrying, after a round in which all proxies have failed.
+    fn connect_timeout(&self, proxies: &[Proxy]) -> Duration {
+        let is_resolving = |proxy| connection::unanswered_lookup(proxy).is_some();
+        if self.wait_for_proxy.is_zero() && proxies.iter().any(is_resolving) {
+            self.patience
+        } else {
+            self.wait_for_proxy
         }
     }
 

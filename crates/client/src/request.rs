@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::command::{AcquireOptions, LockOptions};
 use super::lease::Lease;
 use super::outcome::AcquireError;
-use super::{Client, MIN_TTL};
+use super::{Client, MIN_TTL, take_over};
 
 /// Extra TTL requested at acquire time, to tolerate small clock adjustments on the Redis nodes.
 ///
@@ -82,7 +82,8 @@ impl LockRequest {
     }
 
     /// Revokes the current holder's lease and waits for the lock. The holder is notified of the
-    /// loss and has the rest of its lease to stop.
+    /// loss and has the rest of its lease to stop. Callers that were already waiting go first, and
+    /// are not revoked.
     ///
     /// Requires a [`wait`](Self::wait) and the `force` permission.
     pub fn take_over(mut self) -> Self {
@@ -242,6 +243,11 @@ impl LockRequest {
             let message = "`at_most_every` requires an exclusive lock on one name; do not combine \
                 it with `shared`, `and` or `subtree`";
             return Err(AcquireError::Invalid(message.to_owned()));
+        }
+
+        if lock.takes_over {
+            take_over::check(is_plain && lock.slots <= 1, self.wait)
+                .map_err(|problem| AcquireError::Invalid(format!("take_over: {problem}")))?;
         }
         Ok(())
     }

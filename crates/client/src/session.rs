@@ -5,14 +5,9 @@
 //! either sends `SessionClose` or shuts down the socket, even if other handles to the connection
 //! still exist.
 
-use std::io;
-use std::net::Shutdown;
-use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::session_request::Message as ClientMessage;
 use redlock_proto::session_response::Message as ProxyMessage;
@@ -20,29 +15,25 @@ use redlock_proto::{
     ReleaseOutcome, ReleaseRequest, SessionOpen, SessionOpened, SessionRequest, SessionResponse,
     proto_duration,
 };
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::Uri;
 use tonic::{Code, Response, Status, Streaming};
 use tower::ServiceExt;
 
 use crate::clock;
 
 use super::address::{Calls, Proxy, reason};
+use super::connection::{
+    OnClose, SocketGuard, describe_timeout, describe_unanswered_ping, open_guarded,
+};
 use super::send_times::MessageSendTimes;
 use super::state_machine::{OpenRequest, ReleaseFailure};
 
 /// Capacity of the outbound message queue.
 const OUTBOUND_CAPACITY: usize = 64;
-
-/// Interval between HTTP/2 pings that detect a dead proxy. Proxies allow at most one every 5 s.
-const PING_INTERVAL: Duration = Duration::from_secs(6);
-const PING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long the proxy keeps renewing after it has seen the stream break.
 ///
@@ -50,61 +41,13 @@ const PING_TIMEOUT: Duration = Duration::from_secs(4);
 /// that was killed.
 const REATTACH: Duration = Duration::from_micros(1);
 
-/// Duplicate handle to a connection's socket. Dropping it shuts down both directions immediately,
-/// so that queued messages are never sent.
-#[derive(Debug)]
-enum SocketGuard {
-    Tcp(std::net::TcpStream),
-    #[cfg(unix)]
-    Unix(std::os::unix::net::UnixStream),
-}
-
-impl Drop for SocketGuard {
-    fn drop(&mut self) {
-        // Fails only if the connection is already closed.
-        let _ = match self {
-            Self::Tcp(socket) => socket.shutdown(Shutdown::Both),
-            #[cfg(unix)]
-            Self::Unix(socket) => socket.shutdown(Shutdown::Both),
-        };
-    }
-}
-
-/// A TCP or Unix socket byte stream.
-trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
-
-/// Connects to the Unix socket at `path` if given, or else to `uri`. Returns the stream and a guard
-/// that shuts it down on drop.
-async fn dial(uri: &Uri, path: Option<&Path>) -> io::Result<(Box<dyn ByteStream>, SocketGuard)> {
-    #[cfg(unix)]
-    if let Some(path) = path {
-        let stream = tokio::net::UnixStream::connect(path).await?.into_std()?;
-        let socket = SocketGuard::Unix(stream.try_clone()?);
-        return Ok((Box::new(tokio::net::UnixStream::from_std(stream)?), socket));
-    }
-    #[cfg(not(unix))]
-    if path.is_some() {
-        return Err(io::ErrorKind::Unsupported.into());
-    }
-
-    let default_port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
-    let host = uri.host().unwrap_or_default();
-    let port = uri.port_u16().unwrap_or(default_port);
-    let stream = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
-    stream.set_nodelay(true)?;
-
-    let stream = stream.into_std()?;
-    let socket = SocketGuard::Tcp(stream.try_clone()?);
-    Ok((Box::new(TcpStream::from_std(stream)?), socket))
-}
-
 /// An open session stream. Dropping it breaks the connection without releasing any lease.
 #[derive(Debug)]
 pub(super) struct Session {
     /// Socket guard, declared first so that the socket shuts down before the stream is dropped.
-    _socket: SocketGuard,
+    socket: SocketGuard,
+    /// The sequence number of the latest message that must not arrive after the session has ended.
+    last_claim_seq: u64,
     channel: Calls,
     outbound: mpsc::Sender<SessionRequest>,
     inbound: Streaming<SessionResponse>,
@@ -136,10 +79,13 @@ impl Session {
     ) -> Result<OpenedSession, ErrorMessage> {
         let started = clock::now();
         let time_left = || time_limit.saturating_sub(clock::now() - started);
-        let too_slow = |_| format!("no response within {time_limit:?}");
+        let too_slow = |_| describe_timeout(&proxy, time_limit);
 
         let token = proxy.token();
-        let (calls, socket) = timeout(time_limit, connect(&proxy)).await.map_err(too_slow)??;
+        let (calls, mut socket) =
+            timeout(time_limit, open_guarded(&proxy)).await.map_err(too_slow)??;
+        // A late opening message could take over the session.
+        socket.on_close = OnClose::Reset;
 
         let stream_timeout = if request.session_id.is_empty() {
             time_left()
@@ -147,7 +93,7 @@ impl Session {
             timeout(time_left(), round_trip(calls.clone())).await.map_err(too_slow)??;
             time_limit
         };
-        let stream = Self::open_stream(proxy, token, calls, socket, request);
+        let stream = Self::open_stream(proxy.clone(), token, calls, socket, request);
         timeout(stream_timeout, stream).await.map_err(too_slow)?
     }
 
@@ -181,7 +127,8 @@ impl Session {
             .map_err(|status| status_reason(&status))?;
 
         let mut session = Self {
-            _socket: socket,
+            socket,
+            last_claim_seq: 0,
             channel: calls,
             outbound,
             inbound: response.into_inner(),
@@ -208,7 +155,12 @@ impl Session {
     /// Receives the next message, or returns the reason why the session ended. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<SessionResponse, ErrorMessage> {
         match self.inbound.message().await {
-            Ok(Some(response)) => Ok(response),
+            Ok(Some(response)) => {
+                if response.acked_seq >= self.last_claim_seq {
+                    self.socket.on_close = OnClose::Deliver;
+                }
+                Ok(response)
+            }
             Ok(None) => Err("the proxy ended the session".to_owned()),
             Err(status) => Err(status_reason(&status)),
         }
@@ -220,6 +172,18 @@ impl Session {
     /// at which the message is built, so waiting afterwards would shorten the lease.
     pub(super) fn outbound(&self) -> mpsc::Sender<SessionRequest> {
         self.outbound.clone()
+    }
+
+    /// Records that `request` is being sent.
+    ///
+    /// A late acquire or adoption would leave a lease that no client holds. Until the proxy has
+    /// acknowledged it, the connection therefore ends with a reset. At other times, the kernel can
+    /// still deliver a release after this process has exited.
+    pub(super) fn on_send(&mut self, request: &SessionRequest) {
+        if let Some(ClientMessage::Acquire(_) | ClientMessage::Adopt(_)) = request.message {
+            self.last_claim_seq = request.seq;
+            self.socket.on_close = OnClose::Reset;
+        }
     }
 
     /// Returns whether the bearer token in the token file has changed since this session was
@@ -248,46 +212,8 @@ impl Session {
 /// Formats the status of a failed gRPC call for an error message. For a transport error, returns
 /// only the underlying cause, which would otherwise appear twice.
 fn status_reason(status: &Status) -> ErrorMessage {
-    reason(std::error::Error::source(status).unwrap_or(status))
-}
-
-/// Connects to `proxy`. Returns a gRPC channel and a guard that shuts down the socket on drop.
-///
-/// The channel never reconnects.
-///
-/// An automatic reconnect would create a connection that the guard does not control.
-async fn connect(proxy: &Proxy) -> Result<(Calls, SocketGuard), ErrorMessage> {
-    // The outer `Option` stays `Some` after the guard is taken, which rejects a second connection.
-    let first_socket = Arc::new(Mutex::new(None));
-    let slot = first_socket.clone();
-    let path = proxy.socket().map(Path::to_owned);
-    let connector = tower::service_fn(move |uri: Uri| {
-        let slot = slot.clone();
-        let path = path.clone();
-        async move {
-            let (stream, socket) = dial(&uri, path.as_deref()).await?;
-            let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
-            if slot.is_some() {
-                return Err(io::Error::other("the session's connection was lost"));
-            }
-            *slot = Some(Some(socket));
-            Ok(TokioIo::new(stream))
-        }
-    });
-
-    let endpoint = proxy.endpoint()?;
-    let endpoint = endpoint
-        .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .keep_alive_while_idle(true);
-    let channel =
-        endpoint.connect_with_connector(connector).await.map_err(|error| reason(&error))?;
-
-    let socket =
-        first_socket.lock().unwrap_or_else(PoisonError::into_inner).as_mut().and_then(Option::take);
-    let calls = proxy.calls(channel)?;
-    let socket = socket.ok_or("the connection to the proxy was not established")?;
-    Ok((calls, socket))
+    describe_unanswered_ping(status)
+        .unwrap_or_else(|| reason(std::error::Error::source(status).unwrap_or(status)))
 }
 
 /// Sends a health check, which needs no credentials, and waits for any response.
@@ -320,7 +246,7 @@ async fn release(
 
     let mut response = send(calls).await;
     if matches!(&response, Ok(Err(status)) if is_unprocessed(status)) {
-        let Ok(Ok((calls, _socket))) = timeout(time_limit, connect(&proxy)).await else {
+        let Ok(Ok((calls, _socket))) = timeout(time_limit, open_guarded(&proxy)).await else {
             return Err(ReleaseFailure::NoEffect);
         };
         response = send(calls).await;
@@ -373,20 +299,25 @@ pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
     time_limit: Duration,
 ) -> Result<T, Status> {
     let call = async {
-        let (calls, _socket) = connect(proxy).await.map_err(Status::unavailable)?;
+        let (calls, _socket) = open_guarded(proxy).await.map_err(Status::unavailable)?;
         call(LockServiceClient::new(calls)).await
     };
 
     match timeout(time_limit, call).await {
         Ok(response) => Ok(response?.into_inner()),
-        Err(_) => Err(Status::unavailable(format!("no response within {time_limit:?}"))),
+        Err(_) => Err(Status::unavailable(describe_timeout(proxy, time_limit))),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+    use std::sync::Arc;
+
+    use hyper_util::rt::TokioIo;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
+    use tonic::transport::Uri;
 
     use super::*;
 
@@ -429,7 +360,7 @@ mod tests {
             let proxy = Proxy::parse(&address, &Arc::default()).unwrap();
             tokio::spawn(go_away_once(listener, last_stream));
 
-            let (calls, _socket) = connect(&proxy).await.unwrap();
+            let (calls, _socket) = open_guarded(&proxy).await.unwrap();
             let request = ReleaseRequest { lock_id: LOCK_ID.to_owned(), keep_for: None };
             let send = || release(calls.clone(), proxy.clone(), request.clone(), TIME_LIMIT);
 

@@ -14,13 +14,14 @@ mod failures;
 mod freezes;
 mod hold;
 mod list;
-mod lost_grants;
+mod lost_responses;
 // These tests need `LD_PRELOAD`.
 #[cfg(target_os = "linux")]
 mod once_per;
 mod reconnects;
 mod run;
 mod setup_mistakes;
+mod silent_faults;
 mod terminal;
 mod top;
 mod version_and_man_pages;

@@ -3,6 +3,7 @@
 // Some recording code is used only by the fault tests.
 #[allow(dead_code)]
 mod failover;
+mod late_requests;
 mod leases;
 mod lock_types;
 mod recording;

@@ -370,10 +370,13 @@ async fn acquire(
     let reports_wait = !args.quiet && !args.lock_wait().is_zero();
     let mut grants = 0;
     loop {
+        // A later holder is not the one that the user meant to end.
+        let takes_over = args.lock.take_over && grants == 0;
+        let attempt = if takes_over { request.clone().take_over() } else { request.clone() };
         let outcome = tokio::select! {
             biased;
             () = until(deadline) => return Err(too_late(args, timeout.unwrap_or_default())),
-            outcome = request.clone().acquire() => outcome,
+            outcome = attempt.acquire() => outcome,
             pause = once_per::detect_pause(args) => {
                 output::note(pause);
                 return Ok(None);
@@ -478,9 +481,6 @@ fn request(client: &Client, args: &RunArgs, termination: TerminationPolicy) -> L
         request = request.while_holding(lock_id);
     }
 
-    if args.lock.take_over {
-        request = request.take_over();
-    }
     if args.lock.subtree {
         request = request.subtree();
     }

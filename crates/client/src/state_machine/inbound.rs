@@ -364,11 +364,13 @@ impl LockStateMachine {
         let Some(id) = self.pending_acquire(response.acquire) else { return };
         let contended = response.contended.unwrap_or_default();
         let is_held_by_copy = contended.held_by_same_request;
+        let owner = contended.owner.clone();
         let contended = Contended::from(contended);
         let retry_at = now + self.retry_delay(Some(contended.retry_after));
 
         let Some(entry) = self.entries.get_mut(&id) else { return };
         entry.progress.failures = 0;
+        entry.progress.was_contended = true;
         // An earlier attempt that held the lock would have made this one succeed.
         entry.progress.is_in_doubt = false;
 
@@ -379,7 +381,11 @@ impl LockStateMachine {
             // A higher attempt takes over the copy's lease.
             return self.retry(id, None, error.to_string());
         }
-        if entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now) {
+
+        let is_wait_over = deadline.is_some_and(|deadline| deadline <= now);
+        let must_revoke = entry.progress.take_over.on_contended(&owner, is_wait_over);
+        let continues = must_revoke || entry.progress.continues_at.is_some_and(|at| at <= now);
+        if entry.release.is_none() && continues {
             // Any delay would let a later waiter pass.
             return self.retry(id, None, error.to_string());
         }

@@ -21,6 +21,7 @@ use crate::command::{AcquireOptions, PendingCaller};
 use crate::lease_state::LeaseState;
 use crate::outcome::{AcquireError, LossReason, Lost, ReleaseError, Released};
 use crate::send_times::MessageSendTimes;
+use crate::take_over::TakeOver;
 
 mod failover;
 mod inbound;
@@ -80,6 +81,9 @@ struct AcquireProgress {
     /// A long wait is split into several requests, and this is the earliest time at which the
     /// current one can time out. `None` if the current request covers the rest of the wait.
     continues_at: Option<Instant>,
+    /// Whether a proxy has reported the lock as held, which shows that waiting is worthwhile.
+    was_contended: bool,
+    take_over: TakeOver,
     /// Whether the `at_most_every` period is sent as `hold_for` instead of as a long initial TTL.
     uses_long_hold: bool,
     /// Whether the lock might have been granted without this client's knowledge.
@@ -414,6 +418,9 @@ impl LockStateMachine {
         entry.request_id = request_id;
         entry.caller = Some(caller);
         entry.progress.uses_long_hold = uses_long_hold;
+        if entry.options.lock.takes_over {
+            entry.progress.take_over = TakeOver::Finding;
+        }
 
         self.enqueue(QueuedMessage::Acquire(id));
         self.update_timer(id);

@@ -6,6 +6,7 @@ use redlock_proto::session_request::Message as ClientMessage;
 use redlock_proto::{self as proto, SessionRequest, proto_duration};
 use tokio::time::Instant;
 
+use crate::TRIAL_WAIT;
 use crate::command::AcquireOptions;
 
 use super::{LockEntry, LockPhase, LockStateMachine, QueuedMessage, midpoint};
@@ -19,11 +20,6 @@ const MAX_WAIT: Duration = Duration::from_secs(3_600);
 /// Applies only if the proxy keeps the caller's place in the wait queue between requests. The limit
 /// exists because a load balancer may close a stream that has been silent for 15 s.
 const WAIT_SLICE: Duration = Duration::from_secs(10);
-
-/// Longest wait for the first acquire request if several proxies are configured.
-///
-/// It is short because a proxy reports that it has no quorum only when the wait ends.
-const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
 /// Smallest value that a proxy accepts for `max_hold`, the limit on how long a lease is held.
 const MIN_MAX_HOLD: Duration = Duration::from_millis(10);
@@ -185,10 +181,13 @@ impl LockStateMachine {
         let entry = self.entries.get_mut(&id)?;
         let LockPhase::AcquireQueued { retry_at: None } = entry.phase else { return None };
 
+        let waited = entry.progress.first_sent.map(|first_sent| now - first_sent);
+        let is_trial = !entry.progress.was_contended
+            && waited.is_none_or(|waited| waited < self.settings.retry_timeout);
         let slice = if !session.keeps_place {
             MAX_WAIT
-        } else if self.settings.has_other_proxies() && entry.progress.first_sent.is_none() {
-            FIRST_WAIT_SLICE
+        } else if is_trial {
+            TRIAL_WAIT
         } else {
             WAIT_SLICE
         };
@@ -198,21 +197,23 @@ impl LockStateMachine {
         };
 
         let abandon = entry.release.is_some();
-        let wait = if abandon { Duration::ZERO } else { left.min(slice) };
-        let further_wait = if left > slice && !abandon {
-            Some((left - slice).min(proto::UNLIMITED_WAIT))
+        let wait = if abandon {
+            Duration::ZERO
+        } else {
+            entry.progress.take_over.start_attempt(left.min(slice))
+        };
+        let further_wait = if left > wait && !abandon {
+            Some((left - wait).min(proto::UNLIMITED_WAIT))
         } else {
             None
         };
-        let waited = entry.progress.first_sent.map(|first_sent| now - first_sent);
         let request = acquire_request(entry, WaitTimes { waited, wait, further_wait }, abandon);
         let max_hold = entry.options.lock.max_hold.map(proto_duration);
 
         entry.progress.is_abandoning = abandon;
         entry.progress.first_sent.get_or_insert(now);
         // The margin allows for a proxy whose clock runs faster.
-        entry.progress.continues_at =
-            if left > slice { Some(now + slice - slice / 10) } else { None };
+        entry.progress.continues_at = further_wait.map(|_| now + wait - wait / 10);
 
         entry.phase = LockPhase::Acquiring {
             seq,
@@ -306,10 +307,6 @@ fn acquire_request(entry: &LockEntry, times: WaitTimes, abandon: bool) -> proto:
     // A lease with less validity than the notice period would be lost on arrival.
     let min_validity = (options.notice + Duration::from_millis(1)).min(lock.ttl);
 
-    // A takeover needs a wait, which may be over by the time of a retry.
-    let is_wait_over = times.waited.is_some() && times.wait.is_zero();
-    let take_over = lock.takes_over && !is_wait_over && !abandon;
-
     proto::AcquireRequest {
         name: lock.name.clone(),
         ttl: Some(proto_duration(ttl)),
@@ -322,7 +319,7 @@ fn acquire_request(entry: &LockEntry, times: WaitTimes, abandon: bool) -> proto:
         min_validity: Some(proto_duration(min_validity)),
         slots: lock.slots,
         reason: lock.reason.clone(),
-        take_over,
+        take_over: entry.progress.take_over.revokes() && !abandon,
         deadlock: deadlock.into(),
         while_holding: lock.while_holding.clone(),
         more_names: lock.more_names.clone(),

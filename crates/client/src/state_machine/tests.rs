@@ -332,23 +332,44 @@ fn a_cancelled_long_hold_with_an_unknown_result_is_abandoned() {
     );
 }
 
+fn contended_by(acquire: u64, owner: &str) -> ProxyMessage {
+    let contended = Some(proto::Contended { owner: owner.to_owned(), ..Default::default() });
+    ProxyMessage::Contended(proto::SessionContended { acquire, contended })
+}
+
 #[test]
-fn a_long_wait_continues_at_once_and_states_its_age() {
-    let mut harness = Harness { keeps_place: true, ..Harness::new(false) };
+fn a_long_wait_starts_with_a_trial_and_continues_at_once() {
+    for has_others in [false, true] {
+        let mut harness = Harness { keeps_place: true, ..Harness::new(has_others) };
+        harness.connect();
+        let _caller = harness.acquire(harness.options(ms(20_000)));
+
+        for (waited, wait) in [(None, 1_500), (Some(1_500), 10_000), (Some(11_500), 8_500)] {
+            let (seq, acquire) = harness.expect_acquire();
+            let request = acquire.request.unwrap();
+            assert_eq!(request.wait, proto_duration(ms(wait)));
+            assert_eq!(request.waited, waited.map(ms).and_then(proto_duration));
+
+            harness.now += ms(wait);
+            harness.receive(seq, contended_by(seq, "bob"));
+        }
+    }
+}
+
+#[test]
+fn trials_continue_during_an_outage_until_the_retry_timeout() {
+    let mut harness = Harness { keeps_place: true, ..Harness::new(true) };
     harness.connect();
-    let _caller = harness.acquire(harness.options(ms(20_000)));
-    let (seq, first) = harness.expect_acquire();
-    assert_eq!(first.request.unwrap().wait, proto_duration(ms(10_000)));
-    harness.now += ms(10_001);
-    harness.receive(
-        seq,
-        ProxyMessage::Contended(proto::SessionContended { acquire: seq, contended: None }),
-    );
-    let second = harness.expect_acquire().1.request.unwrap();
-    assert_eq!(
-        (second.wait, second.waited),
-        (proto_duration(ms(9_999)), proto_duration(ms(10_001)))
-    );
+    let _caller = harness.acquire(harness.options(ms(60_000)));
+    let mut seq = harness.expect_acquire().0;
+
+    for (elapsed, wait) in [(ms(1_500), 1_500), (RETRY_TIMEOUT, 10_000)] {
+        harness.now += elapsed;
+        harness.receive(seq, failed(seq, UNAVAILABLE));
+        let (next, request) = next_retry(&mut harness);
+        assert_eq!(request.wait, proto_duration(ms(wait)));
+        seq = next;
+    }
 }
 
 /// Advances the clock to the next retry of an acquire, and returns that request.
@@ -412,14 +433,35 @@ fn a_retry_after_the_wait_neither_waits_nor_takes_over() {
     let mut harness = Harness::connected(false);
     let lock = LockOptions { takes_over: true, ..lock_options() };
     let (_, mut reply) = harness.acquire(AcquireOptions { lock, ..harness.options(ms(5)) });
-    let (seq, first) = harness.expect_acquire();
-    assert!(first.request.unwrap().take_over);
+    let (seq, _) = harness.expect_acquire();
+    harness.receive(seq, contended_by(seq, "stuck"));
+    let (seq, second) = harness.expect_acquire();
+    assert!(second.request.unwrap().take_over);
+
     harness.receive(seq, failed(seq, UNAVAILABLE));
-    let (acquire, retry) = next_retry(&mut harness);
+    let (seq, retry) = next_retry(&mut harness);
     assert_eq!((duration(retry.wait), retry.take_over), (Duration::ZERO, false));
-    let contended = proto::SessionContended { acquire, contended: None };
-    harness.receive(acquire, ProxyMessage::Contended(contended));
+    harness.receive(seq, contended_by(seq, "stuck"));
     assert!(matches!(reply.try_recv(), Ok(Err(AcquireError::Contended(_)))));
+}
+
+#[test]
+fn a_takeover_is_repeated_after_a_failover_only_for_the_same_holder() {
+    for (holder, is_repeated) in [("stuck", true), ("next", false)] {
+        let mut harness = Harness::connected(true);
+        let lock = LockOptions { takes_over: true, ..lock_options() };
+        let _caller = harness.acquire(AcquireOptions { lock, ..harness.options(ms(60_000)) });
+        let (seq, _) = harness.expect_acquire();
+        harness.receive(seq, contended_by(seq, "stuck"));
+        assert!(harness.expect_acquire().1.request.unwrap().take_over);
+
+        harness.machine.on_disconnect();
+        harness.connect();
+        let (seq, check) = harness.expect_acquire();
+        assert!(!check.request.unwrap().take_over);
+        harness.receive(seq, contended_by(seq, holder));
+        assert_eq!(harness.expect_acquire().1.request.unwrap().take_over, is_repeated);
+    }
 }
 
 #[test]

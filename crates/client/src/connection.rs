@@ -1,0 +1,294 @@
+//! Opens connections to proxies, for sessions and for the `redlockd` commands.
+//!
+//! See `docs/design/protocol/clients.md`, "Hostnames" and "Late requests".
+
+use std::io;
+use std::net::{Shutdown, SocketAddr};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use hyper_util::rt::TokioIo;
+use redlock_types::dns;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::transport::{Endpoint, Uri};
+
+use crate::address::{Calls, Proxy, reason};
+
+/// Interval between HTTP/2 pings that detect a dead proxy. Proxies allow at most one every 5 s.
+const PING_INTERVAL: Duration = Duration::from_secs(6);
+const PING_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A command's timeout for opening a connection, after the DNS lookup.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time after which the next address of a hostname is tried too (RFC 8305).
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
+
+/// What happens to the requests that the kernel has not delivered when their connection closes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnClose {
+    /// A reset discards them, so that they cannot take effect later.
+    Reset,
+    /// The kernel keeps sending them, even after this process has exited.
+    Deliver,
+}
+
+/// Starts the DNS lookups of all proxies but the first, so that a failover finds an answer.
+pub fn prefetch_fallbacks(proxies: &[Proxy]) {
+    for (host, _) in proxies.iter().skip(1).filter_map(Proxy::host_and_port) {
+        dns::prefetch(&host);
+    }
+}
+
+/// Connects to `proxy` for a command. `call_timeout` applies to every call on the connection.
+pub async fn open(
+    proxy: &Proxy,
+    call_timeout: Duration,
+    on_close: OnClose,
+) -> Result<Calls, String> {
+    let endpoint = endpoint_with_pings(proxy)?.timeout(call_timeout);
+    let target = Target::resolve(proxy).await?;
+    let connector = tower::service_fn(move |_: Uri| {
+        let target = target.clone();
+        async move {
+            let socket = timeout(CONNECT_TIMEOUT, target.connect()).await??;
+            if on_close == OnClose::Reset {
+                socket.reset_on_close();
+            }
+            socket.into_stream()
+        }
+    });
+
+    match timeout(CONNECT_TIMEOUT, endpoint.connect_with_connector(connector)).await {
+        Ok(channel) => proxy.calls(channel.map_err(|error| reason(&error))?),
+        Err(_) => Err(describe_timeout(proxy, CONNECT_TIMEOUT)),
+    }
+}
+
+/// Connects to `proxy`. Returns a gRPC channel and a guard that shuts down the socket on drop.
+///
+/// The channel never reconnects, because the guard would not control the new connection.
+pub(crate) async fn open_guarded(proxy: &Proxy) -> Result<(Calls, SocketGuard), String> {
+    let endpoint = endpoint_with_pings(proxy)?;
+    let target = Target::resolve(proxy).await?;
+    let socket = target.connect().await.map_err(|error| reason(&error))?;
+    let guard = SocketGuard::new(&socket).map_err(|error| reason(&error))?;
+
+    let unused = Arc::new(Mutex::new(Some(socket)));
+    let connector = tower::service_fn(move |_: Uri| {
+        let socket = unused.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let lost = || io::Error::other("the session's connection was lost");
+        std::future::ready(socket.ok_or_else(lost).and_then(Socket::into_stream))
+    });
+
+    let channel =
+        endpoint.connect_with_connector(connector).await.map_err(|error| reason(&error))?;
+    Ok((proxy.calls(channel)?, guard))
+}
+
+fn endpoint_with_pings(proxy: &Proxy) -> Result<Endpoint, String> {
+    let endpoint = proxy.endpoint()?;
+    Ok(endpoint
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .keep_alive_while_idle(true))
+}
+
+/// Returns the DNS lookup of the proxy's hostname, if it has no answer.
+pub(crate) fn unanswered_lookup(proxy: &Proxy) -> Option<dns::Unanswered> {
+    dns::unanswered(&proxy.host_and_port()?.0)
+}
+
+/// Describes an attempt to reach `proxy` that has timed out.
+pub(crate) fn describe_timeout(proxy: &Proxy, time_limit: Duration) -> String {
+    match unanswered_lookup(proxy) {
+        Some(lookup) => format!("no response within {time_limit:?}; {lookup}"),
+        None => format!("no response within {time_limit:?}"),
+    }
+}
+
+/// Describes a call that an unanswered ping has ended. Returns `None` for any other failure.
+pub fn describe_unanswered_ping(status: &Status) -> Option<String> {
+    let mut causes =
+        std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+    let is_unanswered =
+        causes.any(|cause| cause.downcast_ref().is_some_and(hyper::Error::is_timeout));
+    is_unanswered.then(|| format!("the proxy did not respond to a ping within {PING_TIMEOUT:?}"))
+}
+
+/// The resolved address of a proxy.
+#[derive(Clone)]
+enum Target {
+    Tcp(Vec<SocketAddr>),
+    Unix(PathBuf),
+}
+
+impl Target {
+    async fn resolve(proxy: &Proxy) -> Result<Self, String> {
+        if let Some(path) = proxy.socket() {
+            return Ok(Self::Unix(path.to_owned()));
+        }
+
+        let (host, port) = proxy.host_and_port().ok_or("the URL has no host")?;
+        let addresses = dns::resolve_or_reuse(&host, port).await;
+        addresses.map(Self::Tcp).map_err(|error| reason(&error))
+    }
+
+    async fn connect(&self) -> io::Result<Socket> {
+        match self {
+            Self::Tcp(addresses) => {
+                let stream = connect_to_any(addresses).await?;
+                stream.set_nodelay(true)?;
+                stream.into_std().map(Socket::Tcp)
+            }
+            #[cfg(unix)]
+            Self::Unix(path) => {
+                tokio::net::UnixStream::connect(path).await?.into_std().map(Socket::Unix)
+            }
+            #[cfg(not(unix))]
+            Self::Unix(path) => {
+                let message = format!("{}: this system has no Unix sockets", path.display());
+                Err(io::Error::new(io::ErrorKind::Unsupported, message))
+            }
+        }
+    }
+}
+
+/// Returns the first connection that opens, so that a silent address does not block the others.
+async fn connect_to_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let mut attempts = FuturesUnordered::new();
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
+
+    for address in addresses {
+        attempts.push(TcpStream::connect(*address));
+        match timeout(NEXT_ADDRESS_DELAY, attempts.next()).await {
+            Ok(Some(Ok(stream))) => return Ok(stream),
+            Ok(Some(Err(error))) => last_error = error,
+            Ok(None) | Err(_) => {}
+        }
+    }
+
+    while let Some(attempt) = attempts.next().await {
+        match attempt {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+/// A TCP or Unix socket byte stream.
+trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
+
+/// A connected, non-blocking socket.
+#[derive(Debug)]
+enum Socket {
+    Tcp(std::net::TcpStream),
+    #[cfg(unix)]
+    Unix(std::os::unix::net::UnixStream),
+}
+
+impl Socket {
+    fn into_stream(self) -> io::Result<TokioIo<Box<dyn ByteStream>>> {
+        Ok(TokioIo::new(match self {
+            Self::Tcp(socket) => Box::new(TcpStream::from_std(socket)?),
+            #[cfg(unix)]
+            Self::Unix(socket) => Box::new(tokio::net::UnixStream::from_std(socket)?),
+        }))
+    }
+
+    fn reset_on_close(&self) {
+        match self {
+            Self::Tcp(socket) => {
+                // Fails only if the connection is already closed.
+                let _ = SockRef::from(socket).set_linger(Some(Duration::ZERO));
+            }
+            // The peer already has everything that was written.
+            #[cfg(unix)]
+            Self::Unix(_) => {}
+        }
+    }
+}
+
+/// Duplicate handle to a connection's socket. Dropping it shuts down both directions immediately,
+/// so that messages that are still queued in this process are never sent.
+#[derive(Debug)]
+pub(crate) struct SocketGuard {
+    socket: Socket,
+    pub(crate) on_close: OnClose,
+}
+
+impl SocketGuard {
+    fn new(socket: &Socket) -> io::Result<Self> {
+        let socket = match socket {
+            Socket::Tcp(socket) => Socket::Tcp(socket.try_clone()?),
+            #[cfg(unix)]
+            Socket::Unix(socket) => Socket::Unix(socket.try_clone()?),
+        };
+        Ok(Self { socket, on_close: OnClose::Deliver })
+    }
+}
+
+impl Drop for SocketGuard {
+    fn drop(&mut self) {
+        if self.on_close == OnClose::Reset {
+            self.socket.reset_on_close();
+        }
+
+        // Fails only if the connection is already closed.
+        let _ = match &self.socket {
+            Socket::Tcp(socket) => socket.shutdown(Shutdown::Both),
+            #[cfg(unix)]
+            Socket::Unix(socket) => socket.shutdown(Shutdown::Both),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redlock_proto::GetRequest;
+    use redlock_proto::lock_service_client::LockServiceClient;
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn a_silent_address_does_not_block_the_next_one() {
+        // A listener with a full backlog ignores connection attempts.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let full = socket.listen(1).unwrap();
+        let silent = full.local_addr().unwrap();
+        let mut backlog = Vec::new();
+        while let Ok(Ok(stream)) = timeout(NEXT_ADDRESS_DELAY, TcpStream::connect(silent)).await {
+            backlog.push(stream);
+        }
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let working = listener.local_addr().unwrap();
+        timeout(LONG, connect_to_any(&[silent, working])).await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_unanswered_ping_ends_a_call() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let proxy = Proxy::parse(&address, &Arc::default()).unwrap();
+        let calls = open(&proxy, LONG, OnClose::Reset).await.unwrap();
+
+        let status = LockServiceClient::new(calls).get(GetRequest::default()).await.unwrap_err();
+        assert!(describe_unanswered_ping(&status).is_some(), "{status:?}");
+        assert_eq!(describe_unanswered_ping(&Status::unavailable("no quorum")), None);
+    }
+}

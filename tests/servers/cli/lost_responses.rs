@@ -1,0 +1,145 @@
+//! Tests the commands behind a load balancer that loses responses.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use redlockd::proto::AcquireRequest;
+use tokio::task::JoinSet;
+use tonic::Status;
+use tonic::transport::server::TcpIncoming;
+use tonic::transport::{Channel, Server};
+use tower::ServiceExt;
+
+use super::{CONFLICT, DONE, UNAVAILABLE, assert_failed, assert_succeeded};
+use crate::support::*;
+
+/// The reaction of the load balancer after it has lost a response.
+#[derive(Clone, Copy, Debug)]
+enum Reaction {
+    Resend,
+    Fail,
+    /// The call stays open, and the load balancer keeps responding to pings.
+    Hang,
+}
+
+/// Starts a load balancer that loses the responses to the first `losses` calls of `method`. Returns
+/// its URL.
+async fn start_balancer(
+    proxy: &Proxy,
+    method: &'static str,
+    losses: usize,
+    reaction: Reaction,
+    tasks: &mut JoinSet<()>,
+) -> String {
+    let channel = Channel::from_shared(proxy.url()).unwrap().connect().await.unwrap();
+    let calls = Arc::new(AtomicUsize::new(0));
+
+    let relay = move |request: Request| async move {
+        let (head, body) = request.into_parts();
+        let body = to_bytes(body, usize::MAX).await.unwrap();
+        let forward = || {
+            let body = tonic::body::Body::new(Body::from(body.clone()));
+            channel.clone().oneshot(Request::from_parts(head.clone(), body))
+        };
+
+        if head.uri.path().ends_with(method) && calls.fetch_add(1, Ordering::Relaxed) < losses {
+            let lost = forward().await.unwrap();
+            to_bytes(Body::new(lost.into_body()), usize::MAX).await.unwrap();
+            match reaction {
+                Reaction::Resend => {}
+                Reaction::Fail => return Status::unavailable("upstream reset").into_http::<Body>(),
+                Reaction::Hang => std::future::pending().await,
+            }
+        }
+        forward().await.unwrap().map(Body::new)
+    };
+
+    let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let url = format!("http://{}", incoming.local_addr().unwrap());
+    let router = Server::builder().add_routes(axum::Router::new().fallback(relay).into());
+    tasks.spawn(async move { router.serve_with_incoming(incoming).await.unwrap() });
+    url
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_command_that_fails_after_lost_grants_leaves_no_lock() {
+    let Deployment { cluster: _cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let mut client = proxy.client().await;
+    let mut tasks = JoinSet::new();
+
+    for [command, flag, length] in [["acquire", "--ttl", "4m"], ["hold", "--for", "1d"]] {
+        for (losses, reaction, code) in [
+            (1, Reaction::Resend, DONE),
+            (2, Reaction::Resend, CONFLICT),
+            (3, Reaction::Resend, CONFLICT),
+            (1, Reaction::Fail, UNAVAILABLE),
+            (2, Reaction::Fail, UNAVAILABLE),
+        ] {
+            let name = format!("{command}-{losses}-{reaction:?}");
+            let url = start_balancer(&proxy, "/Acquire", losses, reaction, &mut tasks).await;
+            let output = redlockd().args([command, &name, flag, length, "--server", &url]).output();
+            let output = CommandOutput::from(output.unwrap());
+            assert_eq!(output.code, code, "{name}: {}", output.stderr);
+
+            if code == DONE {
+                contended(&mut client, request_for(&name)).await;
+            } else {
+                granted(&mut client, AcquireRequest { wait: seconds(5), ..request_for(&name) })
+                    .await;
+            }
+        }
+    }
+}
+
+/// Runs a command that tries the address `first` before `second`.
+fn run_at(first: &str, second: &Proxy, args: &[&str]) -> CommandOutput {
+    let servers = format!("{first},{}", second.url());
+    redlockd().args(args).args(["--server", &servers]).output().unwrap().into()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
+async fn an_acquire_that_times_out_continues_at_the_next_proxy() {
+    let Deployment { cluster: _cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let mut tasks = JoinSet::new();
+    let hung = start_balancer(&proxy, "/Acquire", usize::MAX, Reaction::Hang, &mut tasks).await;
+
+    assert_succeeded(&run_at(&hung, &proxy, &["acquire", "a", "--ttl", "4m", "--wait", "4m"]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_revocation_whose_response_is_lost_spares_the_next_holder() {
+    let Deployment { cluster: _cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let mut client = proxy.client().await;
+    let request = AcquireRequest { ttl: seconds(240), wait: seconds(240), ..request_for("a") };
+    granted(&mut client, request.clone()).await;
+    let next = tokio::spawn(async move { granted(&mut client, request).await });
+    proxy.wait_for_metric("redlock_waiters", 1).await;
+
+    let mut tasks = JoinSet::new();
+    let url = start_balancer(&proxy, "/Revoke", 1, Reaction::Fail, &mut tasks).await;
+    let output = run_at(&url, &proxy, &["revoke", "a", "--now", "--reason", "dead"]);
+
+    assert_failed(&output, UNAVAILABLE, &["may have been revoked", "`redlockd get`"]);
+    assert!(is_held(&mut proxy.client().await, &next.await.unwrap().lock_id).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_revocation_goes_to_a_proxy_that_can_read_the_lock_or_else_to_the_first() {
+    let Deployment { cluster: _cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let mut client = proxy.client().await;
+    let request = AcquireRequest { ttl: seconds(240), wait: seconds(240), ..request_for("a") };
+    let revoke = ["revoke", "a", "--now", "--reason", "dead"];
+    let mut tasks = JoinSet::new();
+
+    granted(&mut client, request.clone()).await;
+    let failing = start_balancer(&proxy, "", usize::MAX, Reaction::Fail, &mut tasks).await;
+    assert_succeeded(&run_at(&failing, &proxy, &revoke));
+
+    granted(&mut client, request).await;
+    let blind = start_balancer(&proxy, "/Get", usize::MAX, Reaction::Fail, &mut tasks).await;
+    let output = redlockd().args(revoke).args(["--server", &blind]).output();
+    assert_succeeded(&output.unwrap().into());
+}
