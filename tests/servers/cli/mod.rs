@@ -15,6 +15,7 @@ mod freezes;
 mod hold;
 mod list;
 mod lost_responses;
+mod nested_deadlocks;
 // These tests need `LD_PRELOAD`.
 #[cfg(target_os = "linux")]
 mod once_per;

@@ -12,7 +12,7 @@ use redlock_types::text::format_exact_duration;
 use redlockd_cluster::coordinator::acquire::request::{AcquireOptions, CallerInfo};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::NodeGroupRouter;
-use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::lease::identity::{lasting_lease_id, lease_id};
 use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_engine::operations::long_hold::{HoldRequestMetadata, MAX_HOLD_LIMIT};
 use redlockd_engine::waiting::wait_report::HeldLease;
@@ -120,20 +120,20 @@ fn takes_over(message: &proto::AcquireRequest) -> Result<bool, InvalidField> {
     Ok(true)
 }
 
-/// Expands a lock ID into one entry per lock name that it covers, for deadlock detection.
+/// Expands a lock ID into the entries for each lock name that it covers, for deadlock detection.
 fn holds(id: &LockId) -> Vec<HeldLease> {
     match id.parts() {
-        Some(parts) => parts.iter().map(held_lease).collect(),
-        None => vec![held_lease(id)],
+        Some(parts) => parts.iter().flat_map(held_leases).collect(),
+        None => held_leases(id).collect(),
     }
 }
 
-fn held_lease(id: &LockId) -> HeldLease {
-    HeldLease {
-        lease: lease_id(id.value.as_str().as_bytes()),
-        name: id.name.clone(),
-        mode: id.mode,
-    }
+/// Lists a lease under both of its IDs. Proxies before 0.1.9 verify only the first, which an
+/// adoption changes.
+fn held_leases(id: &LockId) -> impl Iterator<Item = HeldLease> {
+    let value = id.value.as_str().as_bytes();
+    let ids = std::iter::once(lease_id(value)).chain(lasting_lease_id(value));
+    ids.map(|lease| HeldLease { lease, name: id.name.clone(), mode: id.mode })
 }
 
 /// Validates the `hold_for`, `waited`, `further_wait` and `abandon` fields of an acquire request.

@@ -136,7 +136,9 @@ fn proto_waiter(
     waiter: &ReportedWaiter,
     visibility: Option<&PermissionSet>,
 ) -> proto::Waiter {
-    let holds = waiter.holds.iter().map(|holds| display_name(&holds.name));
+    // A lease has one entry for each of its IDs.
+    let leases = waiter.holds.chunk_by(|one, other| one.name == other.name);
+    let holds = leases.map(|entries| display_name(&entries[0].name));
     proto::Waiter {
         owner: waiter.owner.clone(),
         waited: Some(proto_duration(Duration::from_millis(waiter.waited_ms))),

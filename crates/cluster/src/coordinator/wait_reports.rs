@@ -206,10 +206,9 @@ impl Coordinator {
         }
     }
 
-    async fn still_holds_lease(
-        &self,
-        DeadlockParticipant { holds, .. }: &DeadlockParticipant,
-    ) -> bool {
-        self.leases(&holds.name).await.is_ok_and(|leases| leases.contains(&holds.lease))
+    /// Returns whether a quorum stores the lease with which `member` blocks another waiter.
+    async fn still_holds_lease(&self, member: &DeadlockParticipant) -> bool {
+        let Ok(leases) = self.leases_with_values(&member.holds.name).await else { return false };
+        leases.iter().any(|(_, stored)| member.claims(stored))
     }
 }

@@ -152,6 +152,14 @@ pub fn lease_id(stored: &[u8]) -> LeaseId {
     LeaseId(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
 }
 
+/// Returns a public ID of a stored value's lease that an adoption does not change: the hash of its
+/// lease secret. Returns `None` if the value belongs to no lease.
+#[doc(hidden)]
+pub fn lasting_lease_id(stored: &[u8]) -> Option<LeaseId> {
+    let secret = LeaseIdentity::of(stored)?.key.to_hex();
+    Some(lease_id(secret.as_bytes()))
+}
+
 impl LockValue {
     /// Returns the lease secret, state and version that this lock value encodes.
     pub fn identity(&self) -> LeaseIdentity {

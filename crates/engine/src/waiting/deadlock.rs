@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 
 use super::wait_report::{HeldLease, ReportedWaiter, WaitReport};
+use crate::lease::identity::{lasting_lease_id, lease_id};
 use crate::lease::{HoldMode, LockName};
 
 /// The maximum number of cycles that one search returns.
@@ -24,6 +25,18 @@ pub struct DeadlockParticipant {
     pub wants: LockName,
     /// The lease that this caller holds, which blocks the previous caller in the cycle.
     pub holds: HeldLease,
+}
+
+impl DeadlockParticipant {
+    /// Returns whether the caller claims to hold the lease whose value the blocked lock stores.
+    ///
+    /// The lease may have been adopted since the caller received its lock ID.
+    #[doc(hidden)]
+    pub fn claims(&self, stored: &[u8]) -> bool {
+        let ids = [Some(lease_id(stored)), lasting_lease_id(stored)];
+        let mut claimed = self.waiter.holds.iter().filter(|held| held.name == self.holds.name);
+        claimed.any(|held| ids.contains(&Some(held.lease)))
+    }
 }
 
 /// A cycle of callers that each wait for the next one. The last waits for the first.
