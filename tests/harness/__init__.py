@@ -6,6 +6,9 @@ It needs only the standard library, because the release checks run without a vir
 from .commands import BINARY, REPO, CommandError, create_certificate, execute, inherited_variables, run
 from .conditions import TIMEOUT, CheckFailed, require, wait_until
 from .entry_points import SandboxTest, binary_argument, run_check, step
+from .manual import code_block
+from .name_server import start_name_server
+from .network import Host, Network, require_namespaces
 from .proxy import DevProxy, Proxy
 from .redis_server import Redis
 from .relay import Relay
@@ -24,6 +27,8 @@ __all__ = [
     "CheckFailed",
     "CommandError",
     "DevProxy",
+    "Host",
+    "Network",
     "Process",
     "Proxy",
     "Redis",
@@ -32,6 +37,7 @@ __all__ = [
     "SandboxTest",
     "Setup",
     "binary_argument",
+    "code_block",
     "create_certificate",
     "execute",
     "get",
@@ -39,9 +45,11 @@ __all__ = [
     "one_server",
     "redis_cluster",
     "require",
+    "require_namespaces",
     "run",
     "run_check",
     "scrape",
+    "start_name_server",
     "start_proxy",
     "start_thread",
     "step",

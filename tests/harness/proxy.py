@@ -15,13 +15,22 @@ from .sandbox import LOCALHOST, Sandbox
 class Proxy:
     """A proxy that has not started yet. It adds only its two addresses to `arguments`."""
 
-    def __init__(self, sandbox: Sandbox, *arguments: object, env: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        sandbox: Sandbox,
+        *arguments: object,
+        env: Mapping[str, str] | None = None,
+        host: str = LOCALHOST,
+        port: int = 0,
+        metrics_port: int = 0,
+    ) -> None:
+        """Prepares the command. Port 0 selects a free one."""
         self.sandbox = sandbox
-        self.port = sandbox.reserve_port()
-        self.address = f"{LOCALHOST}:{self.port}"
+        self.port = port or sandbox.reserve_port()
+        self.address = f"{host}:{self.port}"
         self.url = f"http://{self.address}"
 
-        metrics_address = f"{LOCALHOST}:{sandbox.reserve_port()}"
+        metrics_address = f"{host}:{metrics_port or sandbox.reserve_port()}"
         #: The root of the status page, the probes and the metrics.
         self.status_url = f"http://{metrics_address}"
 

@@ -14,12 +14,13 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from .commands import BINARY, environment
 from .conditions import TIMEOUT, require, wait_until
 
 Address = tuple[str, int]
+T = TypeVar("T")
 
 LOCALHOST = "127.0.0.1"
 
@@ -109,9 +110,9 @@ class Sandbox(ExitStack):
             print(f"--- {log.name}", *lines[-30:], sep="\n", file=sys.stderr)
 
 
-def start_thread(work: Callable[[], object]) -> Future[object]:
+def start_thread(work: Callable[[], T]) -> Future[T]:
     """Runs `work` on a daemon thread, which unlike an executor's cannot block a failed check's exit."""
-    future: Future[object] = Future()
+    future: Future[T] = Future()
 
     def run() -> None:
         try:
