@@ -31,7 +31,7 @@ OPERATIONS = PATH="$(CURDIR)/target/helm/bin:$(CURDIR)/target/kubernetes/bin:$$P
 
 ## test-operations: Test the Python harness, the README, the Helm chart, the memory limits, the alerts, and callers during outages
 test-operations: $(VENV)/ready target/helm/ready
-	@PATH="$$PATH:/usr/sbin" tools/need haproxy=haproxy openssl=openssl promtool=prometheus redis-server=redis-server
+	@PATH="$$PATH:/usr/sbin" tools/need haproxy=haproxy ip=iproute2 openssl=openssl promtool=prometheus redis-server=redis-server
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
 	$(OPERATIONS) discover --start-directory tests/harness --top-level-directory tests
 	$(OPERATIONS) discover --start-directory tests/deployment/operations --top-level-directory tests/deployment

@@ -32,6 +32,7 @@ tls:
 accessSecret: {name: "", key: access.toml}
 
 # Further keys of redlockd.toml (docs/configuration.md). They are stored in a ConfigMap.
+# An IPv6 cluster needs `listen` and `metrics_listen` (see README.md).
 config:
   # Together, these two must be less than terminationGracePeriodSeconds.
   drain_delay: 10s

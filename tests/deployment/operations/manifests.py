@@ -34,8 +34,8 @@ def documented_values(heading: str) -> Document:
     return dict(yaml.safe_load(block))
 
 
-def render_chart(**values: object) -> list[Document]:
-    text = run("helm", "template", "locks", CHART, "--values", "-", stdin=json.dumps(REQUIRED_VALUES | values))
+def render_chart(folder: Path = CHART, /, **values: object) -> list[Document]:
+    text = run("helm", "template", "locks", folder, "--values", "-", stdin=json.dumps(REQUIRED_VALUES | values))
     return [document for document in yaml.safe_load_all(text) if document]
 
 

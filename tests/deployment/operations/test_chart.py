@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import shutil
 from urllib.parse import quote
 
 import yaml
@@ -219,6 +220,16 @@ class Chart(SandboxTest):
         for kind in ["PodMonitor", "PodDisruptionBudget"]:
             self.assertEqual(only(kind, documents)["spec"]["selector"]["matchLabels"], labels)
 
+    def test_a_copy_of_the_folder_renders(self) -> None:
+        copy = shutil.copytree(manifests.CHART, self.directory / "chart", symlinks=True)
+
+        self.assertEqual(render_chart(copy, **manifests.MONITORING_VALUES), render_chart(**manifests.MONITORING_VALUES))
+
+    def test_the_alerts_are_a_copy_of_the_shipped_rules(self) -> None:
+        is_equal = (manifests.CHART / "alerts.yml").read_text() == manifests.RULES.read_text()
+
+        self.assertTrue(is_equal, "run: cp deploy/prometheus/alerts.yml deploy/helm/redlockd/")
+
     def test_the_default_image_is_the_current_version(self) -> None:
         version = run(BINARY, "--version").split()[1]
         (container,) = proxy_pod(render_chart())["spec"]["containers"]
@@ -233,6 +244,7 @@ class Chart(SandboxTest):
             "fencing.url has": {"config": {"fencing": {"url": "redis://:example@redis.example"}}},
             "no scheme": {"redis": {"urls": ["redis.example:6379"]}},
             "fixed ports": {"config": {"listen": "0.0.0.0:6000"}},
+            "config.metrics_listen is": {"config": {"metrics_listen": "[::1]:9464"}},
             "ends with a tag": {"image": {"repository": "registry.example/redlockd:1"}},
             "digest": {"image": {"repository": "registry.example/redlockd", "digest": "abc"}},
             "--reuse-values": {"serviceAccount": None},

@@ -10,8 +10,11 @@
 {{- fail "an entry of redis.urls has no scheme; write it as redis://HOST:PORT" }}
 {{- end }}
 {{- end }}
-{{- if or .Values.config.listen .Values.config.metrics_listen }}
-{{- fail "the Service and the probes use fixed ports; remove config.listen and config.metrics_listen" }}
+{{- range $key, $port := dict "listen" 50051 "metrics_listen" 9464 }}
+{{- $address := get $.Values.config $key }}
+{{- if and $address (not (has $address (list (print "0.0.0.0:" $port) (print "[::]:" $port)))) }}
+{{- fail (printf "config.%s is %v, but the Service and the probes use fixed ports at the pod's address; remove it, or set it to [::]:%d for IPv6" $key $address $port) }}
+{{- end }}
 {{- end }}
 {{- if regexMatch ":[^/]*$" .Values.image.repository }}
 {{- fail "image.repository ends with a tag or digest; set it in image.tag or image.digest" }}
@@ -22,8 +25,8 @@ metadata:
   {{- include "redlockd.metadata" . | nindent 2 }}
 data:
   redlockd.toml: |
-    listen = "0.0.0.0:50051"
-    metrics_listen = "0.0.0.0:9464"
+    listen = {{ .Values.config.listen | default "0.0.0.0:50051" | quote }}
+    metrics_listen = {{ .Values.config.metrics_listen | default "0.0.0.0:9464" | quote }}
     {{- with .Values.redis.urls }}
     nodes.urls = {{ toRawJson . }}
     {{- end }}
@@ -35,4 +38,4 @@ data:
     {{ $setting }} = "/etc/redlockd/{{ $setting }}"
     {{- end }}
     {{- end }}
-    {{- include "redlockd.dottedKeys" (dict "prefix" "" "table" .Values.config) | trim | nindent 4 }}
+    {{- include "redlockd.dottedKeys" (dict "prefix" "" "table" (omit .Values.config "listen" "metrics_listen")) | trim | nindent 4 }}

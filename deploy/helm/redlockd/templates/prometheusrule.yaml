@@ -7,5 +7,5 @@ metadata:
     {{- with .Values.prometheusRule.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
   groups:
-    {{- required "the chart's alerts.yml must link to deploy/prometheus/alerts.yml" $rules.groups | toYaml | nindent 4 }}
+    {{- required "the chart's alerts.yml must be a copy of deploy/prometheus/alerts.yml" $rules.groups | toYaml | nindent 4 }}
 {{- end }}
