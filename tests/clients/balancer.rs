@@ -1,9 +1,10 @@
-//! Runs nginx or HAProxy, with default timeouts, between a client and its proxies.
+//! Runs nginx or HAProxy, with the manual's timeouts, between a client and its proxies.
 
 use std::fmt::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use crate::languages::root;
 use crate::support::*;
 
 #[derive(Clone, Copy, Debug)]
@@ -106,10 +107,19 @@ impl Balancer {
     }
 }
 
+/// Returns the first paragraph of the manual's example for `program`, which has its timeouts.
+fn documented_settings(program: &str) -> String {
+    let page = std::fs::read_to_string(root().join("docs/deployment.md")).unwrap();
+    let (_, example) = page.split_once(&format!("```{program}\n")).unwrap();
+    let (settings, _) = example.split_once("\n\n").unwrap();
+    format!("{settings}\n")
+}
+
 fn nginx_config(home: &str, uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> String {
     let mut config = format!(
         "daemon off; master_process off; pid {home}/pid; events {{ worker_connections 4096; }} http {{ access_log off;\n"
     );
+    config += &documented_settings("nginx");
     for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
         writeln!(config, "{kind}_temp_path {home}/{kind};").unwrap();
     }
@@ -128,11 +138,13 @@ fn nginx_config(home: &str, uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> 
     config + "}\n"
 }
 
-/// Uses the timeouts of Debian's default configuration.
+fn haproxy_defaults() -> String {
+    format!("global\nnoreuseport\nmaxconn 4096\n{}", documented_settings("haproxy"))
+}
+
+/// Enables no health checks, so that a client also meets the faulty proxies.
 fn haproxy_config(uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> String {
-    let mut config =
-        "global\nnoreuseport\nmaxconn 4096\ndefaults\nmode http\ntimeout connect 5s\ntimeout client 50s\ntimeout server 50s\n"
-            .to_owned();
+    let mut config = haproxy_defaults();
 
     let protocol = if uses_grpc { "proto h2" } else { "" };
     for (port, pool) in listeners {
@@ -145,11 +157,7 @@ fn haproxy_config(uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> String {
 }
 
 fn haproxy_tcp_config(listeners: &[(u16, &[&Proxy])]) -> String {
-    let mut config = "global\nnoreuseport\nmaxconn 4096\ndefaults\nmode tcp\nbalance first\n\
-        timeout connect 5s\ntimeout client 50s\ntimeout server 50s\ntimeout check 5s\n\
-        option redispatch\noption httpchk GET /readyz?exclude=full&exclude=counter\n\
-        default-server inter 500ms\n"
-        .to_owned();
+    let mut config = haproxy_defaults() + "mode tcp\nbalance first\n";
 
     for (port, pool) in listeners {
         writeln!(config, "listen pool{port}\nbind 127.0.0.1:{port}").unwrap();

@@ -63,6 +63,7 @@ class Inputs(unittest.TestCase):
             "Cargo.lock": ALL,
             "README.md": set(),
             "docs/evidence.json": set(),
+            "docs/deployment.md": {"conformance", "haproxy"},
             "docs/operations.md": {"cluster", "services"},
             "tests/sim/README.md": set(),
             "deploy/release.mk": set(),

@@ -9,7 +9,8 @@ from .targets import ACCESS_FIXTURE, RANDOM_FAULTS, described, server_tests, tar
 
 CLIENTS = Table("clients", ("Check", "Requirement", "Passed"))
 
-CONFORMANCE_TESTS = (*RUST_KIT, "clients", "tests/clients")
+# The tests apply that page's load balancer settings.
+CONFORMANCE_TESTS = (*RUST_KIT, "clients", "tests/clients", "docs/deployment.md")
 
 _row = partial(described, CLIENTS)
 

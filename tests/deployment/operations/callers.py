@@ -16,11 +16,8 @@ from typing import Any, Protocol
 
 import grpc  # type: ignore[import-untyped]
 import redlockd
-import yaml
 
-from harness import LOCALHOST, REPO, Proxy, Relay, Sandbox, require, run, start_thread, wait_until
-
-from .manifests import BASE, proxy_pod
+from harness import LOCALHOST, REPO, Proxy, Relay, Sandbox, code_block, require, run, start_thread, wait_until
 
 #: In seconds. A stall of the machine must be shorter than two thirds of it.
 TTL = 20
@@ -31,15 +28,9 @@ HAPROXY_CONFIG = """
 global
     nbthread 1
     maxconn 100
+{defaults}
 listen locks
     bind {host}:{port} {protocol}
-    mode http
-    timeout connect 5s
-    timeout check 5s
-    timeout client 50s
-    timeout server 50s
-    option httpchk GET {probe}
-    default-server check inter 1s
 """
 #: The retries of a service mesh, which sends a request again if its response is lost.
 RESEND = ("retry-on empty-response", "option http-server-close")
@@ -150,20 +141,13 @@ class LibraryBehindMesh(Library):
 
 def documented_channel(proxies: list[Proxy]) -> Any:
     """Runs the example in docs/api.md with the addresses of `proxies`."""
-    blocks = re.findall(r"```python\n(.*?)```", (REPO / "docs/api.md").read_text(), re.DOTALL)
-    (example,) = (block for block in blocks if "round_robin" in block)
+    example = code_block("docs/api.md", "python", "round_robin")
     code, replaced = re.subn(r'"ipv4:[^"]*"', repr("ipv4:" + ",".join(proxy.address for proxy in proxies)), example)
     require(replaced == 1, "the example has one address list")
 
     variables: dict[str, Any] = {}
     exec(code, variables)
     return variables["channel"]
-
-
-def shipped_probe() -> str:
-    documents = list(yaml.safe_load_all((BASE / "redlockd.yaml").read_text()))
-    (container,) = proxy_pod(documents)["spec"]["containers"]
-    return str(container["readinessProbe"]["httpGet"]["path"])
 
 
 def start_haproxy(
@@ -173,12 +157,14 @@ def start_haproxy(
     ports: list[int] | None = None,
     settings: tuple[str, ...] = (),
 ) -> str:
-    """Returns the address of a new HAProxy. `ports` replaces the API ports of `proxies`."""
+    """Returns the address of a new HAProxy with the manual's defaults. `ports` replaces the API ports of `proxies`."""
     port = sandbox.reserve_port()
-    lines = [HAPROXY_CONFIG.format(host=LOCALHOST, port=port, protocol=protocol, probe=shipped_probe()), *settings]
+    defaults = code_block("docs/deployment.md", "haproxy").partition("\nlisten ")[0]
+    lines = [HAPROXY_CONFIG.format(defaults=defaults, host=LOCALHOST, port=port, protocol=protocol), *settings]
     for proxy, api_port in zip(proxies, ports or [proxy.port for proxy in proxies], strict=True):
         status_port = proxy.status_url.rpartition(":")[2]
-        lines.append(f"server proxy-{proxy.port} {LOCALHOST}:{api_port} {protocol} port {status_port} check-proto h1")
+        check = f"check port {status_port} check-proto h1"
+        lines.append(f"server proxy-{proxy.port} {LOCALHOST}:{api_port} {protocol} {check}")
 
     config = sandbox.directory / f"haproxy-{port}.conf"
     config.write_text("\n".join(lines) + "\n")
