@@ -19,7 +19,7 @@ final class Acquisition {
   /** The longest wait of one request, which is below load balancer timeouts like Envoy's 15 s. */
   private static final long MAX_WAIT = 10 * SECOND;
 
-  /** The wait of a request that also tests the proxy's quorum. It ends before a health check. */
+  /** The wait of a request that also tests the proxy. It ends before a health check. */
   private static final long TRIAL_WAIT = 1_500 * MILLISECOND;
 
   /** The largest {@code further_wait}. A proxy treats this value, ten years, as no time limit. */
@@ -111,10 +111,12 @@ final class Acquisition {
     return startedAt + options.waitFor - LeaseClock.now();
   }
 
-  /** Returns whether to wait briefly, because a health check may reach a different proxy. */
+  /**
+   * Returns whether to wait briefly, to find a fault that a health check would miss. Such a check
+   * does not cover the counter server, and may reach a different proxy.
+   */
   private boolean needsTrial() {
-    boolean hasOneAddress = proxy.next == proxy;
-    return hasOneAddress && !wasContended && LeaseClock.now() - startedAt < ProxyRing.RETRY_TIMEOUT;
+    return !wasContended && LeaseClock.now() - startedAt < ProxyRing.RETRY_TIMEOUT;
   }
 
   /** Increments the request's attempt number, and clears the previous attempt's wait fields. */

@@ -20,11 +20,14 @@ import io.grpc.netty.shaded.io.netty.channel.ChannelOption;
 import io.grpc.netty.shaded.io.netty.channel.SingleThreadIoEventLoop;
 import io.grpc.netty.shaded.io.netty.channel.nio.NioIoHandler;
 import io.grpc.netty.shaded.io.netty.channel.socket.nio.NioDomainSocketChannel;
-import io.grpc.netty.shaded.io.netty.channel.socket.nio.NioSocketChannel;
 import io.grpc.netty.shaded.io.netty.util.concurrent.FastThreadLocalThread;
+import java.net.InetSocketAddress;
 import java.net.URI;
 import java.net.UnixDomainSocketAddress;
 import java.util.concurrent.CompletableFuture;
+import redlock.v1.Lock.ReleaseRequest;
+import redlock.v1.Operator.RevokeRequest;
+import redlockd.ResetGuard.Health;
 
 /**
  * A gRPC channel to one proxy.
@@ -39,6 +42,8 @@ import java.util.concurrent.CompletableFuture;
 final class GrpcTransport implements Transport {
   private static final Metadata.Key<String> AUTHORIZATION =
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Status SLOW_DNS =
+      Status.UNAVAILABLE.withDescription("the DNS lookup timed out");
   private static final long RECONNECT_INTERVAL = 100 * MILLISECOND;
   private static final long SHUTDOWN_TIMEOUT = SECOND;
 
@@ -52,6 +57,7 @@ final class GrpcTransport implements Transport {
 
   private final Address address;
   private final Credentials credentials;
+  private final HostResolver resolver;
   private final EventLoop loop;
 
   /** The I/O thread, which starts on first use. Unlike gRPC's shared threads, it can be stopped. */
@@ -63,7 +69,7 @@ final class GrpcTransport implements Transport {
   private long switchedAt;
 
   private String token = "";
-  private boolean isClosed;
+  private volatile boolean isClosed;
   private boolean isSuspect;
 
   /** The replaced connection until a new one has delivered a response, and otherwise null. */
@@ -72,12 +78,14 @@ final class GrpcTransport implements Transport {
   /** A channel, and whether it responds. */
   private static final class Connection {
     final ManagedChannel channel;
+    final ResetGuard guard;
 
     /** Whether a call has timed out since the last response. */
     volatile boolean isSilent;
 
-    Connection(ManagedChannel channel) {
+    Connection(ManagedChannel channel, ResetGuard guard) {
       this.channel = channel;
+      this.guard = guard;
     }
 
     boolean isConnected() {
@@ -89,9 +97,10 @@ final class GrpcTransport implements Transport {
     }
   }
 
-  GrpcTransport(Address address, Credentials credentials, EventLoop loop) {
+  GrpcTransport(Address address, Credentials credentials, HostResolver resolver, EventLoop loop) {
     this.address = address;
     this.credentials = credentials;
+    this.resolver = resolver;
     this.loop = loop;
     io =
         new SingleThreadIoEventLoop(
@@ -99,20 +108,19 @@ final class GrpcTransport implements Transport {
             loop.threads.factory("io", FastThreadLocalThread::new),
             NioIoHandler.newFactory());
     try {
-      switchTo(new Connection(open()));
+      switchTo(open());
     } catch (InvalidException e) {
       io.shutdownGracefully(0, 0, NANOSECONDS);
       throw e;
     }
   }
 
-  private ManagedChannel open() {
+  private Connection open() {
+    ResetGuard guard = new ResetGuard(loop);
     try {
-      return newBuilder()
-          .eventLoopGroup(io)
-          .offloadExecutor(loop.callbacks)
-          .directExecutor()
-          .build();
+      NettyChannelBuilder builder =
+          newBuilder(guard).eventLoopGroup(io).offloadExecutor(loop.callbacks).directExecutor();
+      return new Connection(builder.build(), guard);
     } catch (RuntimeException e) {
       throw new InvalidException(
           "cannot use "
@@ -123,7 +131,8 @@ final class GrpcTransport implements Transport {
     }
   }
 
-  private NettyChannelBuilder newBuilder() {
+  @SuppressWarnings("deprecation") // The replacement of nameResolverFactory is global to the JVM.
+  private NettyChannelBuilder newBuilder(ResetGuard guard) {
     if (address.isSocket()) {
       return NettyChannelBuilder.forAddress(
               UnixDomainSocketAddress.of(URI.create(address.target()).getPath()),
@@ -136,7 +145,8 @@ final class GrpcTransport implements Transport {
         NettyChannelBuilder.forTarget(
                 address.target(),
                 address.isTls() ? credentials.tls() : InsecureChannelCredentials.create())
-            .channelType(NioSocketChannel.class);
+            .nameResolverFactory(resolver)
+            .channelFactory(guard::newSocket, InetSocketAddress.class);
     boolean hasServerName = address.isTls() && credentials.serverName() != null;
     return hasServerName ? builder.overrideAuthority(credentials.serverName()) : builder;
   }
@@ -154,21 +164,27 @@ final class GrpcTransport implements Transport {
       // The file may be in the middle of a rotation, so the call can be retried.
       return unavailable(e.getMessage());
     }
-    return start(current, method, request, timeout);
+    return start(current, method, request, timeout, new StreamWatcher());
   }
 
   private <Q, R> CompletableFuture<R> start(
-      Connection used, MethodDescriptor<Q, R> method, Q request, long timeout) {
+      Connection used,
+      MethodDescriptor<Q, R> method,
+      Q request,
+      long timeout,
+      StreamWatcher stream) {
     Metadata headers = new Metadata();
     if (!token.isEmpty()) {
       headers.put(AUTHORIZATION, "Bearer " + token);
     }
     long allowed = hasCompletedCall ? timeout : timeout + STARTUP_ALLOWANCE;
-    StreamWatcher stream = new StreamWatcher();
     CallOptions options =
         CallOptions.DEFAULT.withDeadlineAfter(allowed, NANOSECONDS).withStreamTracerFactory(stream);
     ClientCall<Q, R> call = used.channel.newCall(method, options);
     CompletableFuture<R> result = new CompletableFuture<>();
+    // A late release is still useful, and a late health check is harmless.
+    boolean mustNotArriveLate =
+        !(request instanceof ReleaseRequest) && method != Proxy.HEALTH_CHECK;
     call.start(
         new ClientCall.Listener<R>() {
           private R response;
@@ -180,21 +196,28 @@ final class GrpcTransport implements Transport {
 
           @Override
           public void onClose(Status status, Metadata trailers) {
+            boolean hasTimedOut = status.getCode() == Status.Code.DEADLINE_EXCEEDED;
             if (stream.hasTrailers) {
               used.isSilent = false;
+              used.guard.onResponse();
               if (fallback != null) {
                 loop.schedule(0, () -> finishReplacement(used));
               }
-            } else if (status.getCode() == Status.Code.DEADLINE_EXCEEDED) {
+            } else if (hasTimedOut) {
               used.isSilent = true;
             }
+
             if (status.isOk() && response != null) {
               hasCompletedCall = true;
               result.complete(response);
-            } else if (stream.wasCreated) {
-              result.completeExceptionally(status.asRuntimeException(trailers));
+            } else if (!stream.wasCreated) {
+              boolean isDnsTimeout = hasTimedOut && resolver.awaitsFirstAnswer();
+              result.completeExceptionally(new NotSentException(isDnsTimeout ? SLOW_DNS : status));
+            } else if (mustNotArriveLate && (hasTimedOut || isClosed) && !stream.hasTrailers) {
+              Runnable fail = () -> result.completeExceptionally(status.asRuntimeException());
+              giveUp(used, request, fail);
             } else {
-              result.completeExceptionally(new NotSentException(status));
+              result.completeExceptionally(status.asRuntimeException(trailers));
             }
           }
         },
@@ -205,10 +228,41 @@ final class GrpcTransport implements Transport {
     result.whenComplete(
         (response, error) -> {
           if (result.isCancelled()) {
+            if (mustNotArriveLate && stream.wasCreated && !stream.hasTrailers) {
+              used.guard.onGivenUp(() -> checkHealth(used));
+            }
             call.cancel("cancelled by the client", null);
           }
         });
     return result;
+  }
+
+  /** Keeps an unanswered request from arriving late, and reports its failure. */
+  private void giveUp(Connection used, Object request, Runnable fail) {
+    CompletableFuture<Void> checked = used.guard.onGivenUp(() -> checkHealth(used));
+    if (request instanceof RevokeRequest) {
+      // Once the caller has the error, the request must not end the lease of a later holder.
+      checked.thenRun(fail);
+    } else {
+      fail.run();
+    }
+  }
+
+  private synchronized CompletableFuture<Health> checkHealth(Connection used) {
+    if (isClosed) {
+      return CompletableFuture.completedFuture(Health.UNKNOWN);
+    }
+    StreamWatcher stream = new StreamWatcher();
+    StringValue request = StringValue.getDefaultInstance();
+    return start(used, Proxy.HEALTH_CHECK, request, Proxy.CALL_TIMEOUT, stream)
+        .handle(
+            (response, error) -> {
+              if (error == null || stream.hasTrailers) {
+                return Health.RESPONDED;
+              }
+              Status.Code code = Status.fromThrowable(error).getCode();
+              return code == Status.Code.DEADLINE_EXCEEDED ? Health.TIMED_OUT : Health.UNKNOWN;
+            });
   }
 
   private static <R> CompletableFuture<R> unavailable(String problem) {
@@ -261,7 +315,7 @@ final class GrpcTransport implements Transport {
 
   private void replaceConnection() {
     Connection replaced = current;
-    switchTo(new Connection(open()));
+    switchTo(open());
     if (fallback != null || !replaced.isConnected()) {
       replaced.channel.shutdown();
     } else {
@@ -270,7 +324,7 @@ final class GrpcTransport implements Transport {
 
     if (fallback != null && fallback.isSilent) {
       // Hung nodes cause timeouts too. A health check does not wait for them.
-      start(fallback, Proxy.HEALTH_CHECK, StringValue.getDefaultInstance(), Proxy.CALL_TIMEOUT);
+      checkHealth(fallback);
     }
   }
 

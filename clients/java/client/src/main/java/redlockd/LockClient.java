@@ -2,6 +2,7 @@ package redlockd;
 
 import static redlockd.LockOptions.require;
 
+import java.net.InetAddress;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -18,6 +19,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 import java.util.function.BiConsumer;
 import java.util.function.Function;
+import java.util.function.Supplier;
 import redlock.v1.Lock.CheckRequest;
 import redlock.v1.Lock.GetRequest;
 import redlock.v1.Lock.GetResponse;
@@ -520,6 +522,11 @@ public final class LockClient implements AutoCloseable {
 
     /** Checks the settings and creates the client, which connects on first use. */
     public LockClient build() {
+      return buildWith(InetAddress::getAllByName);
+    }
+
+    /** Creates a client that looks up the proxies' hosts with the given function. */
+    LockClient buildWith(HostResolver.Dns dns) {
       List<Address> addresses = Address.parseList(servers);
       Credentials credentials = new Credentials(caFile, certFile, keyFile, tokenFile, serverName);
       // Read all files once, to report errors that would make every call fail.
@@ -527,9 +534,12 @@ public final class LockClient implements AutoCloseable {
       credentials.token();
       EventLoop loop = new EventLoop();
       List<Proxy> proxies = new ArrayList<>();
+      List<HostResolver> resolvers = new ArrayList<>();
       for (Address address : addresses) {
-        proxies.add(
-            new Proxy(address.text(), loop, () -> new GrpcTransport(address, credentials, loop)));
+        HostResolver resolver = new HostResolver(dns, resolvers);
+        resolvers.add(resolver);
+        Supplier<Transport> connect = () -> new GrpcTransport(address, credentials, resolver, loop);
+        proxies.add(new Proxy(address.text(), loop, connect));
       }
       return new LockClient(new ProxyRing(loop, proxies), this);
     }

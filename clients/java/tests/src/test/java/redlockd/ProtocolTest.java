@@ -51,6 +51,16 @@ class ProtocolTest {
   }
 
   @Test
+  void staysWithTheProxyThatResponds() throws Exception {
+    first.reject = request -> Status.DEADLINE_EXCEEDED.asRuntimeException();
+    try (Lease lease = client.lock("a", LONG.ttl(Duration.ofSeconds(9)))) {
+      Await.until("two renewals", () -> second.requests(RenewRequest.class).size() >= 2);
+      client.lock("b", LONG).close();
+    }
+    assertThat(first.requests(AcquireRequest.class)).hasSize(1);
+  }
+
+  @Test
   void forceReleaseFailsOverUnlessItMayHaveRun() throws Exception {
     locks.hold("a", "other");
     first.reject = request -> ScriptedProxy.brokenConnection();
@@ -83,7 +93,9 @@ class ProtocolTest {
     locks.serveWaiters();
     Await.result(waiter).close();
     List<AcquireRequest> requests = first.requests(AcquireRequest.class);
-    assertThat(requests).allMatch(request -> request.getWait().getSeconds() == 10);
+    assertThat(requests)
+        .extracting(request -> Durations.nanos(request.getWait()) / Durations.MILLISECOND)
+        .startsWith(1_500L, 10_000L);
     assertThat(requests.get(0).hasWaited()).isFalse();
     assertThat(Durations.nanos(requests.get(1).getWaited())).isPositive();
     assertThat(second.requests(Object.class)).isEmpty();
@@ -116,7 +128,7 @@ class ProtocolTest {
   @Test
   void sendsFurtherWaitOnlyIfTheWaitOutlastsTheRequest() throws Exception {
     client.lock("a", LONG).close();
-    client.lock("a", LONG.waitFor(Duration.ofSeconds(10))).close();
+    client.lock("a", LONG.waitFor(Duration.ofSeconds(1))).close();
     client.lock("a", LONG.waitFor(Duration.ofHours(1))).close();
     client.lead("a", LONG, lease -> {});
     locks.hold("a", "other");
@@ -128,7 +140,7 @@ class ProtocolTest {
     assertThat(requests)
         .extracting(AcquireRequest::hasFurtherWait)
         .containsExactly(false, false, true, true, true, false);
-    assertThat(requests.get(2).getFurtherWait().getSeconds()).isBetween(3_580L, 3_590L);
+    assertThat(requests.get(2).getFurtherWait().getSeconds()).isBetween(3_580L, 3_598L);
     assertThat(requests.get(3).getFurtherWait().getSeconds()).isEqualTo(315_360_000);
   }
 

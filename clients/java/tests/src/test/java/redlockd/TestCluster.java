@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assumptions.assumeTrue;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.net.InetAddress;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -59,7 +60,8 @@ final class TestCluster {
 
   static Transport transport(String address) {
     Credentials none = new Credentials(null, null, null, null, null);
-    return new GrpcTransport(Address.parseList(address).get(0), none, new EventLoop());
+    HostResolver resolver = new HostResolver(InetAddress::getAllByName, List.of());
+    return new GrpcTransport(Address.parseList(address).get(0), none, resolver, new EventLoop());
   }
 
   /** Returns the URL of one Redis server. */
