@@ -8,6 +8,7 @@ import java.io.IOException;
 import java.io.InputStream;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Path;
+import java.security.GeneralSecurityException;
 import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
 
@@ -23,25 +24,35 @@ record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, Str
       throw new InvalidException("a client certificate requires both certFile and keyFile");
     }
     TlsChannelCredentials.Builder builder = TlsChannelCredentials.newBuilder();
-    try {
-      if (caFile != null) {
-        builder.trustManager(readCertificates("caFile", caFile));
+    if (caFile != null) {
+      try {
+        builder.trustManager(new ByteArrayInputStream(readCertificates("caFile", caFile)));
+      } catch (IOException e) {
+        throw new AssertionError("reading from memory cannot fail", e);
       }
-      if (certFile != null) {
-        byte[] key = read("keyFile", keyFile);
-        if (!new String(key, StandardCharsets.US_ASCII).contains("BEGIN PRIVATE KEY")) {
-          throw new InvalidException(
-              "keyFile: "
-                  + keyFile
-                  + " is not an unencrypted PKCS #8 key;"
-                  + " convert it with `openssl pkcs8 -topk8 -nocrypt`");
-        }
-        builder.keyManager(readCertificates("certFile", certFile), new ByteArrayInputStream(key));
-      }
-    } catch (IOException e) {
-      throw new AssertionError("reading from memory cannot fail", e);
+    }
+    if (certFile != null) {
+      builder.keyManager(readClientCertificate());
     }
     return builder.build();
+  }
+
+  private ClientCertificate readClientCertificate() {
+    byte[] key = read("keyFile", keyFile);
+    if (!new String(key, StandardCharsets.US_ASCII).contains("BEGIN PRIVATE KEY")) {
+      throw new InvalidException(
+          "keyFile: "
+              + keyFile
+              + " is not an unencrypted PKCS #8 key;"
+              + " convert it with `openssl pkcs8 -topk8 -nocrypt`");
+    }
+    try {
+      return new ClientCertificate(readCertificates("certFile", certFile), key);
+    } catch (GeneralSecurityException e) {
+      throw new InvalidException(
+          "cannot use %s with the key %s: %s; check certFile and keyFile"
+              .formatted(certFile, keyFile, e.getMessage()));
+    }
   }
 
   /** Returns the bearer token, or an empty string if none is configured. */
@@ -58,7 +69,7 @@ record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, Str
     return token;
   }
 
-  private static InputStream readCertificates(String option, Path path) {
+  private static byte[] readCertificates(String option, Path path) {
     byte[] pem = read(option, path);
     boolean hasCertificate;
     try {
@@ -70,7 +81,7 @@ record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, Str
     if (!hasCertificate) {
       throw new InvalidException(option + ": " + path + " must start with a PEM certificate");
     }
-    return new ByteArrayInputStream(pem);
+    return pem;
   }
 
   private static byte[] read(String option, Path path) {

@@ -79,6 +79,46 @@ class ConnectionTest {
   }
 
   @Test
+  void passesOverProxyThatDoesNotTrustTheNewCa(@TempDir Path directory) throws Exception {
+    TestCluster.address();
+    TestCluster.run(
+        directory,
+        """
+        for name in proxy old new; do
+          openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=$name \\
+            -addext subjectAltName=DNS:$name.test -addext basicConstraints=critical,CA:FALSE \\
+            -keyout $name.key -out $name.crt
+        done
+        cat new.crt new.key > new.pem
+        printf '[app]\\ncertificates = ["dns:new.test"]\\nlock = ["*"]\\n' > access.toml
+        """);
+    try (Server late = addTlsProxy(directory, "old.crt");
+        Server updated = addTlsProxy(directory, "new.crt");
+        LockClient client =
+            LockClient.builder()
+                .servers("https://" + late.address(), "https://" + updated.address())
+                .serverName("proxy.test")
+                .caFile(directory.resolve("proxy.crt"))
+                .certFile(directory.resolve("new.pem"))
+                .keyFile(directory.resolve("new.pem"))
+                .build()) {
+      client.lock(name, LONG.waitFor(Await.TIMEOUT.dividedBy(2))).release();
+    }
+  }
+
+  private static Server addTlsProxy(Path directory, String clientCa) {
+    return TestCluster.addProxy(
+        "--tls-cert-file",
+        directory + "/proxy.crt",
+        "--tls-key-file",
+        directory + "/proxy.key",
+        "--tls-client-ca-file",
+        directory + "/" + clientCa,
+        "--access-file",
+        directory + "/access.toml");
+  }
+
+  @Test
   void usesMutualTlsAndRereadsTheToken(@TempDir Path directory) throws Exception {
     TestCluster.address();
     TestCluster.run(
@@ -94,16 +134,7 @@ class ConnectionTest {
           > access.toml
         echo unknown-token > current.token
         """);
-    try (Server proxy =
-        TestCluster.addProxy(
-            "--tls-cert-file",
-            directory + "/proxy.crt",
-            "--tls-key-file",
-            directory + "/proxy.key",
-            "--tls-client-ca-file",
-            directory + "/client.crt",
-            "--access-file",
-            directory + "/access.toml")) {
+    try (Server proxy = addTlsProxy(directory, "client.crt")) {
       Map<String, String> environment =
           Map.of(
               "REDLOCKD_SERVER", "https://" + proxy.address(),
