@@ -108,6 +108,24 @@ async fn a_tombstone_overlaps_with_acquires_but_not_with_a_repair() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_renewals_metadata_overlaps_with_other_locks_unless_it_reads_another_key() {
+    let mut fixture = distant().await;
+    let metadata = |key: &str, before: &str| Operation::WriteMetadata {
+        key: key.into(),
+        line: "line".into(),
+        ms: 1_000,
+        before: Some(before.into()),
+    };
+    let (_, _renewal) = fixture.send_now(metadata("about:1", "about:1")).await;
+    let (_, acquire) = fixture.send_now(set(1)).await;
+
+    fixture.post(metadata("about:3", "about:2"));
+    acquire.all_yes();
+
+    fixture.no_call().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_membership_change_overlaps_with_nothing() {
     let mut fixture = distant().await;
     let (_, first) = fixture.send_now(set(1)).await;

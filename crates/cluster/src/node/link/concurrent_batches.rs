@@ -141,6 +141,10 @@ fn order_of(op: &Operation) -> OrderingConstraint {
         Operation::WriteNote { key, .. } if key.starts_with(TURN_PREFIX) => {
             OrderingConstraint::PerKey
         }
+        // A renewal extends its own key's metadata.
+        Operation::WriteMetadata { key, before: Some(before), .. } if before == key => {
+            OrderingConstraint::PerKey
+        }
         Operation::Acquire { .. }
         | Operation::RaiseBucket { .. }
         | Operation::Release { .. }
