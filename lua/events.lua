@@ -16,6 +16,9 @@
 -- duplicates, because every node publishes the release. Waiters also poll, so a Redis user without
 -- PUBLISH permission only delays them.
 --
+-- If a retry has acquired the lease, its release or handover first publishes `retry:request.attempt`
+-- there. Older proxies skip that message, because it has no space.
+--
 -- This is part of the script so that events are published in the order in which they happen.
 -- Repeating an operation may publish its event again.
 
@@ -46,8 +49,16 @@ local function wake_channel(key)
   return 'redlockd:wake:' .. channel(key)
 end
 
+-- Announces that a retry's lease has ended. An earlier attempt of its request can still be waiting
+-- at a proxy that the client has left.
+function publish_retry(key, value)
+  local request, attempt = string.match(value, '^(%x+)%.(%d+)%.')
+  if attempt and tonumber(attempt) > 1 then try('PUBLISH', wake_channel(key), 'retry:' .. request .. '.' .. attempt) end
+end
+
 -- Publishes a release to waiters. Returns the number of receivers, or -1 if PUBLISH failed.
 function publish_wake(key, value, sender)
+  publish_retry(key, value)
   local receivers = try('PUBLISH', wake_channel(key), sender .. '.' .. lease_id(value) .. ' ' .. key)
   return type(receivers) == 'number' and receivers or -1
 end

@@ -55,5 +55,5 @@ for i = 1, count do
 end
 if no_listeners then return reply end
 
-local publish_event, publish_wake
+local publish_event, publish_retry, publish_wake
 

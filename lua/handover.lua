@@ -23,6 +23,8 @@ local function hand_over(key, value, ttl, old, set)
     return {stored and 3 or 4, type(number) == 'table' and number.err or tostring(number)}
   end
   publish_event('handed_over', key, value, ttl)
+  local _, waiters = listeners()
+  if waiters > 0 then publish_retry(key, old) end
   return {stored and 1 or 2, number}
 end
 

@@ -18,7 +18,7 @@ use tracing::{debug, info};
 
 use super::Coordinator;
 use crate::node::link::subscription::MessageHandler;
-use crate::node::wire::pubsub_messages::{LockEvent, WaiterWakeupMessage};
+use crate::node::wire::pubsub_messages::{GrantedRetry, LockEvent, WaiterWakeupMessage};
 use crate::node::{PubSubChannel, ReleaseNotification, channel_number};
 
 /// How long to stay subscribed to an unused channel, in case new waiters arrive.
@@ -259,6 +259,11 @@ impl MessageHandler for NodeMessageHandler {
         let coordinator = &self.coordinator;
         if let Some(event) = LockEvent::read(message) {
             coordinator.on_lock_event(self.node, &event);
+            return;
+        }
+
+        if let Some(GrantedRetry { request, attempt }) = GrantedRetry::read(message) {
+            coordinator.wait_queues.attempts.abandon_before(request, attempt);
             return;
         }
 

@@ -86,6 +86,68 @@ async fn abandon_ends_a_wait_or_returns_the_lease_but_never_takes_a_free_lock() 
     cluster.wait_for_no_keys().await;
 }
 
+/// How a retry's lease ends, after its client has left an earlier attempt at another proxy.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum LeaseEnd {
+    Release,
+    Handover,
+    SemaphoreRelease,
+}
+
+#[tokio::test]
+async fn the_end_of_a_retrys_lease_drops_its_earlier_attempt_at_another_proxy() {
+    for end in [LeaseEnd::Release, LeaseEnd::Handover, LeaseEnd::SemaphoreRelease] {
+        let Deployment { cluster, proxy: left } = Deployment::nodes(3).patient().start().await;
+        let second = cluster.proxy().start().await;
+        let mut client = second.client().await;
+        let slots = if end == LeaseEnd::SemaphoreRelease { 2 } else { 0 };
+        let attempt = |number| AcquireRequest { slots, wait: seconds(60), ..attempt(number) };
+        let other = || AcquireRequest { request_id: Vec::new().into(), ..attempt(0) };
+
+        // The retry holds the last slot, and its earlier attempt finds the lock busy.
+        let mut held = granted(&mut client, other()).await;
+        if slots == 2 {
+            let next = granted(&mut client, other()).await;
+            held = if next.slot > held.slot { next } else { held };
+        }
+        release(&mut client, &held.lock_id).await;
+        let retry = granted(&mut client, attempt(2)).await;
+        let obsolete = start_waiting(&left, attempt(1)).await;
+        for node in &cluster.nodes {
+            until("the subscription", || async {
+                (!node.cli(&["PUBSUB", "CHANNELS", "redlockd:wake:*"]).is_empty()).then_some(())
+            })
+            .await;
+        }
+        if end == LeaseEnd::Handover {
+            start_waiting(&second, other()).await;
+        }
+
+        release(&mut client, &retry.lock_id).await;
+
+        let outcome = tokio::time::timeout(TEST_TIMEOUT, obsolete).await.unwrap().unwrap();
+        assert_eq!(outcome, Err(Code::DeadlineExceeded), "{end:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_granted_retry_drops_its_earlier_attempt_at_the_same_proxy() {
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+    let request = AcquireRequest { ttl: seconds(240), wait: seconds(60), ..request_for("a") };
+    let held = granted(&mut client, request).await;
+
+    // The retry is the head, so the earlier attempt cannot win the lock first.
+    let retry = start_waiting(proxy, AcquireRequest { waited: seconds(600), ..attempt(2) }).await;
+    let obsolete = start_waiting(proxy, attempt(1)).await;
+    release(&mut client, &held.lock_id).await;
+
+    assert!(matches!(retry.await.unwrap(), Ok(Outcome::Granted(_))));
+    let outcome = tokio::time::timeout(TEST_TIMEOUT, obsolete).await.unwrap().unwrap();
+    assert_eq!(outcome, Err(Code::DeadlineExceeded));
+}
+
 #[tokio::test]
 async fn the_attempts_of_one_wait_are_reported_as_one() {
     let deployment = Deployment::nodes(3).patient().start().await;

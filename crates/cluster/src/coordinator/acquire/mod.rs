@@ -32,6 +32,7 @@ mod turn_request;
 pub(super) mod turns;
 pub mod vote_collector;
 pub mod wait_queue;
+mod waiting_attempts;
 mod writer_intent;
 
 /// Runs an acquire request until the lock is granted, the wait ends or the caller cancels. Sends
@@ -88,6 +89,9 @@ pub(crate) async fn run(
         debug_log::request_end(&spec, outcome.as_ref());
     }
     if let Some(outcome) = outcome {
+        if outcome.is_ok() {
+            coordinator.wait_queues.attempts.on_granted(&spec);
+        }
         // If the caller is gone, `send` returns the grant, and dropping it releases the lock.
         drop(answer.send(outcome));
     }

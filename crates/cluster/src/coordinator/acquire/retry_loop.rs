@@ -60,6 +60,10 @@ pub(crate) async fn wait(
     let mut schedule = RetrySchedule::until(spec.wait_ends(coordinator.settings.drift));
     let mut outcome = admit_and_wait(coordinator, spec, &queue, &mut schedule, answer).await;
 
+    // A later attempt has ended the request during this one. Dropping the grant releases it.
+    if matches!(outcome, Some(Ok(_))) && queue.is_abandoned() {
+        outcome = Some(Err(AcquireError::Deadline));
+    }
     if matches!(outcome, Some(Err(AcquireError::Contended { .. }))) {
         let position = queue.view();
         if schedule.has_seen_copy

@@ -5,8 +5,8 @@
 //! released through this proxy is handed over to the head. Otherwise the head retries when another
 //! proxy publishes a release, when the holder's keys expire, and on a fallback timer.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use super::grant::{Grant, GrantedLocks};
 use super::request::{AcquireError, AcquireRequest, QueuePosition};
 use super::vote_collector::VoteCollector;
+use super::waiting_attempts::{AttemptKey, WaitingAttempts};
 use crate::coordinator::Coordinator;
 
 /// The latest acquire failure of the first waiter in a queue. Later waiters reuse it instead of
@@ -141,6 +142,12 @@ impl Waiter {
         !wake_state.gone
     }
 
+    /// Ends the wait, because a later attempt has cancelled the request or has been granted.
+    pub(super) fn abandon(&self) {
+        self.wake_state().is_abandoned = true;
+        self.woken.notify_one();
+    }
+
     /// Fails the waiter's request to break the deadlock `cycle`.
     pub(crate) fn refuse(&self, cycle: Arc<DeadlockCycle>) {
         self.wake_state().deadlock = Some(cycle);
@@ -179,6 +186,7 @@ pub(crate) struct LocalWaitQueues {
     pub(super) holding: AtomicUsize,
     /// The waiters that poll the nodes. Each holds one reference.
     pub(super) pollers: Arc<()>,
+    pub(crate) attempts: WaitingAttempts,
 }
 
 impl LocalWaitQueues {
@@ -188,6 +196,7 @@ impl LocalWaitQueues {
             epoch: now,
             holding: AtomicUsize::new(0),
             pollers: Arc::default(),
+            attempts: WaitingAttempts::default(),
         }
     }
 
@@ -248,8 +257,7 @@ impl LocalWaitQueues {
             .collect();
 
         for waiter in earlier {
-            waiter.wake_state().is_abandoned = true;
-            waiter.woken.notify_one();
+            waiter.abandon();
         }
     }
 
@@ -368,6 +376,8 @@ pub(crate) struct WaitQueueGuard {
     coordinator: Arc<Coordinator>,
     ticket: WaiterTicket,
     waiter: Arc<Waiter>,
+    /// The waiter's entry in [`WaitingAttempts`]. Set once it has to wait, so free locks cost no hash.
+    attempt_key: OnceLock<Option<AttemptKey>>,
 }
 
 impl WaitQueueGuard {
@@ -397,7 +407,7 @@ impl WaitQueueGuard {
         if !spec.caller.holds.is_empty() {
             coordinator.wait_queues.holding.fetch_add(1, Ordering::Relaxed);
         }
-        Ok(Self { coordinator: coordinator.clone(), ticket, waiter })
+        Ok(Self { coordinator: coordinator.clone(), ticket, waiter, attempt_key: OnceLock::new() })
     }
 
     fn queues(&self) -> MutexGuard<'_, WaitQueues<Arc<Waiter>, LastAcquireError>> {
@@ -422,6 +432,7 @@ impl WaitQueueGuard {
 
     /// Waits until this waiter is notified or becomes the head of the queue.
     pub(crate) async fn woken(&self) {
+        self.attempt_key.get_or_init(|| self.coordinator.wait_queues.attempts.insert(&self.waiter));
         self.waiter.woken.notified().await;
     }
 
@@ -517,6 +528,10 @@ impl Drop for WaitQueueGuard {
     fn drop(&mut self) {
         if !self.waiter.spec.caller.holds.is_empty() {
             self.coordinator.wait_queues.holding.fetch_sub(1, Ordering::Relaxed);
+        }
+
+        if let Some(Some(key)) = self.attempt_key.get() {
+            self.coordinator.wait_queues.attempts.remove(key);
         }
 
         let mut queues = self.queues();

@@ -73,3 +73,20 @@ impl<'a> WaiterWakeupMessage<'a> {
         Some(Self { sender, key })
     }
 }
+
+/// A message from `events.lua`, which announces that a retry has acquired a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct GrantedRetry {
+    /// The hash of the lock name and the request ID.
+    pub request: u128,
+    pub attempt: u32,
+}
+
+impl GrantedRetry {
+    /// Parses a pub/sub message. Returns `None` if it is of another kind.
+    pub(crate) fn read(message: &str) -> Option<Self> {
+        let (request, attempt) = message.strip_prefix("retry:")?.split_once('.')?;
+        let request = u128::from_str_radix(request, 16).ok()?;
+        Some(Self { request, attempt: attempt.parse().ok()? })
+    }
+}
