@@ -290,6 +290,10 @@ async fn are_proxies_idle(world: &World) -> bool {
 /// Waits until all proxies are idle, records leftover keys, and acquires each lock once more.
 pub async fn settle(world: &Arc<World>, names: &[String], longest_ttl: Duration) {
     let shared = &world.shared;
+    while shared.state().late_requests > 0 {
+        shared.sleep(Duration::from_millis(5)).await;
+    }
+
     let bound = shared.now() + CLEANUP_TIMEOUT;
     while !are_proxies_idle(world).await {
         if shared.now() > bound {

@@ -65,6 +65,9 @@ pub struct Client {
     loses_one_in: u32,
 }
 
+/// The longest time between a client's timeout and the arrival of its request.
+const MAX_LATE_ARRIVAL_MS: u64 = 3_000;
+
 /// The result of a client's acquire request.
 pub enum Outcome {
     Held(HeldLease),
@@ -86,6 +89,37 @@ impl Client {
 
     fn is_lost(&self) -> bool {
         self.loses_one_in > 0 && self.world.shared.one_in(self.loses_one_in)
+    }
+
+    /// Decides whether a request still arrives after the client has given up, as behind a load
+    /// balancer. Returns its further delay.
+    fn late_arrival(&self) -> Option<Duration> {
+        let shared = &self.world.shared;
+        let is_late = self.loses_one_in > 0 && shared.one_in(2);
+        is_late.then(|| shared.span(0, MAX_LATE_ARRIVAL_MS))
+    }
+
+    /// Delivers some of the calls that got no response to `proxy` later.
+    fn deliver_late<Call>(
+        &self,
+        proxy: usize,
+        call: impl FnOnce(Arc<Proxy>) -> Call + Send + 'static,
+    ) where
+        Call: Future<Output = ()> + Send,
+    {
+        let Some(delay) = self.late_arrival() else { return };
+        let world = self.world.clone();
+        world.shared.state().late_requests += 1;
+
+        tokio::spawn(async move {
+            world.shared.sleep(delay).await;
+            world.shared.note(format_args!("a given-up request reaches proxy {proxy}"));
+            world.shared.state().late_requests -= 1;
+
+            let proxy = world.proxy(proxy);
+            proxy.gate.wait_until_running(world.shared.time).await;
+            call(proxy).await;
+        });
     }
 
     /// Sleeps for the one-way network delay of a message.
@@ -220,6 +254,12 @@ impl Client {
             proxy.release(&held.granted.id, keep_for).await.ok()
         };
         let outcome = self.call_with_timeout(call).await;
+        if outcome.is_none() {
+            let id = held.granted.id.clone();
+            self.deliver_late(held.proxy, move |proxy| async move {
+                let _ = proxy.release(&id, keep_for).await;
+            });
+        }
 
         if outcome == Some(ReleaseOutcome::Released) && !shared.state().is_revoked(&held.granted.id)
         {
@@ -284,7 +324,12 @@ impl Client {
             shared.state().history.stale_id_uses.push(intrusion);
         }
 
-        let Some(ends) = renewed else { return };
+        let Some(ends) = renewed else {
+            let id = held.granted.id.clone();
+            return self.deliver_late(held.proxy, move |proxy| async move {
+                let _ = proxy.renew(&id, ttl).await;
+            });
+        };
         held.ends = ends;
         let until = self.clock.when(ends);
         if let Some(span) = &mut shared.state().history.leases[held.granted.lease].held {
@@ -647,10 +692,17 @@ struct InFlightAcquire {
 }
 
 impl InFlightAcquire {
-    async fn deliver(self, answer: oneshot::Sender<Result<Granted, &'static str>>) {
+    async fn deliver(self, mut answer: oneshot::Sender<Result<Granted, &'static str>>) {
         let client = &self.client;
         let shared = &self.client.world.shared;
-        let Some(proxy) = client.reach(self.proxy).await else { return };
+        let Some(proxy) = client.reach(self.proxy).await else {
+            answer.closed().await;
+            return client.deliver_late(self.proxy, move |proxy| async move {
+                // The cancellation is lost, and nobody relies on the grant.
+                let (cancel, now) = (CancelSignal::default(), proxy.shared.now());
+                proxy.acquire(&self.want, &cancel, |_, _| now).await;
+            });
+        };
         let valid_until = |served_for, validity: redlockd_engine::lease::validity::Validity| {
             client.clock.when(self.sent + served_for + validity.as_duration())
         };

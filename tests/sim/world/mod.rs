@@ -136,6 +136,8 @@ pub struct WorldState {
     pub proxy_starts: BTreeMap<usize, RunTime>,
     rng: StdRng,
     pub history: History,
+    /// The number of given-up requests that have yet to arrive at their proxy.
+    pub late_requests: usize,
     /// All servers: the lock nodes, the designated counter, and then one spare server for each.
     pub sites: Vec<RedisHost>,
     /// The server to which each hostname resolves, indexed by proxy and then by hostname.
@@ -285,6 +287,7 @@ impl World {
             released: BTreeMap::new(),
             set_back: Duration::ZERO,
             excused: BTreeMap::new(),
+            late_requests: 0,
             failed_releases: BTreeSet::new(),
             has_changed_list: false,
             topology: Default::default(),
