@@ -55,7 +55,7 @@ async fn verify_login(
     address.password = Some(Password::Text(Password::File(path.clone()).read()?));
     let node = RedisNode::for_address(&address, group.tls()?, LOGIN_TIMEOUT, false);
 
-    match timeout(LOGIN_TIMEOUT, node.open()).await {
+    match node.retry_while_dns_is_slow(|| timeout(LOGIN_TIMEOUT, node.open())).await {
         Ok(Err(error)) if error.failure.is_login_refused => {
             Err(format!("{} refuses the password in {}: {error}", address.label(), path.display())
                 .into())

@@ -69,7 +69,7 @@ async fn within_timeout<T>(
 }
 
 impl Server {
-    async fn read(node: RedisNode, name: Arc<str>) -> Result<Self, ConnectionError> {
+    async fn read(node: &RedisNode, name: Arc<str>) -> Result<Self, ConnectionError> {
         let connection = node.connect().await?;
         let probe = connection.probe().await?;
         if let Some(why) = probe.unusable_reason() {
@@ -173,7 +173,10 @@ async fn reassign(args: &ReassignArgs, config: &ProxyConfig) -> Result<String, R
     let reads = names.iter().zip(config.nodes.servers()).map(|(name, address)| {
         let node =
             RedisNode::for_address(&address, tls.clone(), CALL_TIMEOUT, true).ignoring_eviction();
-        within_timeout(name, Server::read(node, name.clone()))
+        async move {
+            let read = || within_timeout(name, Server::read(&node, name.clone()));
+            node.retry_while_dns_is_slow(read).await
+        }
     });
     let mut servers = join_all(reads).await;
 

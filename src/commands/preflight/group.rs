@@ -159,6 +159,11 @@ impl GroupReport {
             nodes.push(InspectedNode { address, probe, placement, failure, is_listed });
         }
         topology::adapt_findings(&mut self.findings, &nodes, config.get(FAILOVER_MARGIN));
+
+        for server in inspected {
+            let finding = |why| topology::failed_sentinel(&server.probe.address, why);
+            self.findings.extend(server.failed_sentinels.iter().map(finding));
+        }
     }
 
     /// Runs the checks that depend on the number of nodes and on the data loss policy.
@@ -360,6 +365,8 @@ struct InspectedServer {
     placement: Option<DiscoveredPrimary>,
     /// The reason why the server is unreachable, if it is.
     failure: Option<ConnectionFailure>,
+    /// A description of each listed Sentinel that names no primary, although a majority does.
+    failed_sentinels: Vec<String>,
 }
 
 impl InspectedServer {
@@ -367,12 +374,18 @@ impl InspectedServer {
         let mut placement = None;
         let inspection = inspect_server(&node, &address, config, votes, &mut placement).await;
 
+        let failed_sentinels = match placement {
+            Some(_) => node.failed_sentinels().await,
+            None => Vec::new(),
+        };
+
         let failure = inspection.as_ref().err().map(|error| error.failure);
         let (server, observed) = match inspection {
             Ok((server, observed)) => (Ok(server), observed),
             Err(error) => (Err(error.message), None),
         };
-        Self { probe: ServerProbe { address, votes, server }, observed, placement, failure }
+        let probe = ServerProbe { address, votes, server };
+        Self { probe, observed, placement, failure, failed_sentinels }
     }
 
     /// Returns a finding if the proxy might not detect a failover of this server.

@@ -71,18 +71,14 @@ pub(super) async fn inspect_server(
     votes: bool,
     placement: &mut Option<DiscoveredPrimary>,
 ) -> Result<Inspection, OpenError> {
-    let (connection, probe, probe_duration) = within_timeout(INSPECT_TIMEOUT, async {
-        let connection = node.open().await?;
-        let started = SystemEnv.now();
-        let probe = connection.probe().await;
+    let (connection, probe, probe_duration) =
+        node.retry_while_dns_is_slow(|| open_and_probe(node)).await?;
 
-        *placement = connection.placement().cloned();
-        match placement.as_ref().and_then(|placement| placement.problem) {
-            Some(problem) => Err(OpenError::other(problem.to_string())),
-            None => Ok((connection, probe?, SystemEnv.now() - started)),
-        }
-    })
-    .await?;
+    *placement = connection.placement().cloned();
+    if let Some(problem) = placement.as_ref().and_then(|placement| placement.problem) {
+        return Err(OpenError::other(problem.to_string()));
+    }
+    let probe = probe?;
     let step_timeout = INSPECT_TIMEOUT + probe_duration * ROUND_TRIPS_PER_STEP;
 
     // A replica or a Redis Cluster member would redirect the commands.
@@ -116,6 +112,19 @@ pub(super) async fn inspect_server(
     Ok((server, observed))
 }
 
+/// A new connection, with the result and the duration of its probe.
+type ProbedConnection = (Box<dyn Connection>, Result<ServerInfo, ConnectionError>, Duration);
+
+async fn open_and_probe(node: &RedisNode) -> Result<ProbedConnection, OpenError> {
+    let opening = timeout(INSPECT_TIMEOUT, async {
+        let connection = node.open().await?;
+        let started = SystemEnv.now();
+        let probe = connection.probe().await;
+        Ok((connection, probe, SystemEnv.now() - started))
+    });
+    opening.await.unwrap_or_else(|_| Err(node.explain_timeout(no_response(INSPECT_TIMEOUT))))
+}
+
 /// Runs `check` for at most `limit`, counted from the first poll.
 async fn within_timeout<T, E: Into<OpenError>>(
     limit: Duration,
@@ -123,8 +132,12 @@ async fn within_timeout<T, E: Into<OpenError>>(
 ) -> Result<T, OpenError> {
     match timeout(limit, check).await {
         Ok(outcome) => outcome.map_err(Into::into),
-        Err(_) => Err(OpenError::other(format!("no response within {}", format_duration(limit)))),
+        Err(_) => Err(no_response(limit)),
     }
+}
+
+fn no_response(limit: Duration) -> OpenError {
+    OpenError::other(format!("no response within {}", format_duration(limit)))
 }
 
 fn is_standalone_primary(server: &ServerInfo) -> bool {

@@ -3,6 +3,7 @@
 //!
 //! On a Redis Cluster, each lock node is one hash slot, served by that slot's current primary.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -312,6 +313,18 @@ fn settings_findings(
     }
 
     found
+}
+
+/// Returns the finding for a Sentinel of `node` that names no primary. `why` has its address.
+pub(super) fn failed_sentinel(node: &str, why: impl Display) -> PreflightFinding {
+    warning(
+        "sentinels",
+        node,
+        format!("a Sentinel names no primary ({why})"),
+        "Restore that Sentinel, or correct its address. The node is usable only while a majority \
+         of the listed Sentinels responds"
+            .into(),
+    )
 }
 
 fn warning(name: &'static str, node: &str, value: String, advice: String) -> PreflightFinding {

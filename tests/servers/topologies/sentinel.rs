@@ -158,10 +158,45 @@ async fn a_sentinel_with_two_addresses_counts_once() {
     let alias = FaultGate::in_front_of(sentinel.port).await;
     let url = url([sentinel.port, alias.address.port(), free_port()]);
 
-    let check: CommandOutput =
-        redlockd().args(["check", "--nodes-urls", &url]).output().unwrap().into();
+    let check = check(&url);
     assert_eq!(check.code, 69, "{}", check.stdout);
     assert_contains(&check.stdout, &["sentinels main", "is the same as"]);
+}
+
+fn check(url: &str) -> CommandOutput {
+    redlockd().args(["check", "--nodes-urls", url]).output().unwrap().into()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_names_a_silent_sentinel_although_a_majority_responds() {
+    let primary = start_redis(&[]);
+    let sentinels = three_sentinels(&primary, "").await;
+    let silent = FaultGate::in_front_of(sentinels[2].port).await;
+    silent.hold_replies();
+
+    let check = check(&url([sentinels[0].port, sentinels[1].port, silent.address.port()]));
+
+    assert_eq!(check.code, 1, "{}", check.stdout);
+    assert_contains(
+        &check.stdout,
+        &["sentinels main", &format!("{}: no response", silent.address)],
+    );
+    assert!(!check.stdout.contains(&format!(":{}: ", sentinels[0].port)), "{}", check.stdout);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_and_the_proxy_name_an_announced_primary_that_is_silent() {
+    let primary = start_redis(&[]);
+    let sentinels = three_sentinels(&primary, "").await;
+    let url = url(ports(&sentinels));
+    primary.pause();
+    let announced = format!("primary 127.0.0.1:{}", primary.port);
+
+    let check = check(&url);
+    assert_eq!(check.code, 69, "{}", check.stdout);
+    assert_contains(&check.stdout, &[&announced, "announced this address"]);
+
+    Proxy::builder().urls(&[url]).spawn().await.wait_for_log(&announced).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

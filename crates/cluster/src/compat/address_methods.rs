@@ -13,6 +13,7 @@ use crate::node::address::topology::Topology;
 use crate::node::address::{RedisAddress, ServerAddress, Transport, UrlOptions};
 use crate::node::connect::redis::RedisNode;
 use crate::node::connect::socket::RedisConnection;
+use crate::node::connect::stream::TcpSettings;
 use crate::node::wire::scripts::Scripts;
 use crate::tls::nodes::NodeTls;
 
@@ -112,6 +113,8 @@ impl RedisConnection {
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
-        Ok(Self::connect(&address.into(), tls, tcp_user_timeout, scripts, is_lock_node).await?)
+        let settings =
+            TcpSettings { user_timeout: tcp_user_timeout, ..TcpSettings::new(tcp_user_timeout) };
+        Ok(Self::connect(&address.into(), tls, settings, scripts, is_lock_node).await?)
     }
 }

@@ -80,6 +80,13 @@ pub trait Node: Send + Sync + 'static {
         false
     }
 
+    /// Adds to the error of a connection attempt that has just timed out what it was waiting for: a
+    /// DNS lookup, or an announced primary.
+    #[doc(hidden)]
+    fn explain_timeout(&self, timeout: OpenError) -> OpenError {
+        timeout
+    }
+
     /// Tries to connect to an earlier connection's [`Connection::endpoint`], without a timeout.
     #[doc(hidden)]
     fn test_endpoint<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, EndpointStatus> {

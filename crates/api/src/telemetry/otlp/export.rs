@@ -79,6 +79,8 @@ impl SpanSender {
                     () = async { ending.cancelled().await; sleep(SHUTDOWN_TIMEOUT).await } => {}
                 }
             });
+            // Dropping the runtime would wait for a pending DNS lookup.
+            runtime.shutdown_background();
         })?;
         Ok(sender)
     }

@@ -80,6 +80,12 @@ pub enum Topology {
 }
 
 impl Topology {
+    /// Returns the cluster members or Sentinels that the URL lists.
+    pub(crate) fn hosts(&self) -> &[HostPort] {
+        let (Self::Slot { seeds: hosts, .. } | Self::Sentinel { sentinels: hosts, .. }) = self;
+        hosts
+    }
+
     /// Returns the node's name: `slot-5000`, or the name of the Sentinel service.
     pub(super) fn node_name(&self) -> String {
         match self {

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlock_types::dns;
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
-use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use crate::node::pipeline::CommandTransport;
@@ -37,7 +37,8 @@ pub(super) async fn moved<Server: Connection + CommandTransport, Opening>(
 {
     loop {
         sleep(LOOKUP_INTERVAL).await;
-        let addresses = lookup_host((host, peer.port())).await.map(Vec::from_iter);
+        // The answer of a slow lookup also serves `open`, which could not wait for its own.
+        let addresses = dns::resolve(host, peer.port(), Duration::MAX).await;
         if !addresses.is_ok_and(|all| all.iter().all(|address| address.ip() != peer.ip())) {
             continue;
         }

@@ -14,5 +14,5 @@ mod platform;
 pub mod redis;
 pub mod socket;
 mod socket_state;
-mod stream;
+pub(crate) mod stream;
 pub mod tcp_connect;

@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
+use redlock_types::dns;
+
 use crate::node::wire::resp;
 use crate::node::{ConnectionFailure, ConnectionStep};
 
@@ -41,6 +43,14 @@ impl OpenError {
         Self {
             failure: ConnectionFailure { step, is_login_refused },
             message: resp::format_error(reply),
+        }
+    }
+
+    /// Adds to a timeout that the lookup of `host` has caused it, if it has.
+    pub(super) fn waiting_for(self, host: &str) -> Self {
+        match dns::unanswered(host) {
+            Some(lookup) => Self { message: format!("{self}, because {lookup}").into(), ..self },
+            None => self,
         }
     }
 

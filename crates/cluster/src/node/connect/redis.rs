@@ -20,18 +20,23 @@ use fred::types::config::{
 };
 use fred::types::{Builder, ConnectHandle, InfoKind, Message, RespVersion, Value};
 use futures::future::{BoxFuture, TryFutureExt as _};
+use redlock_types::dns;
 use tokio::sync::broadcast;
 use tokio::task::{AbortHandle, JoinError};
+use tokio::time::sleep;
 
 use crate::tls::nodes::NodeTls;
 
 use super::current_server::CurrentServer;
 use super::discovery::{Dialer, Discovery, SharedMemberList};
 use super::socket::RedisConnection;
-use super::{accepted_passwords, stream, tcp_connect};
+use super::stream::{self, TcpSettings};
+use super::{accepted_passwords, tcp_connect};
 pub use crate::hash::sha1;
-use crate::node::address::{ServerAddress, Transport};
+use crate::node::address::topology::Topology;
+use crate::node::address::{Location, ServerAddress, Transport};
 use crate::node::pipeline::SharedDataLossState;
+use crate::node::time_and_random::{Env as _, SystemEnv};
 use crate::node::wire::database_events::{DatabaseFilter, scripts_for};
 use crate::node::wire::resp::format_error;
 use crate::node::wire::scripts::Scripts;
@@ -51,10 +56,12 @@ const MESSAGE_BUFFER: usize = 4_096;
 /// The test waits for only one message.
 const PREFLIGHT_MESSAGE_BUFFER: usize = 512;
 
-/// The minimum value for the `TCP_USER_TIMEOUT` socket option.
-///
-/// The proxy's own timeout closes the connection sooner if a call gets no reply.
-const MIN_TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a command repeats an attempt for a slow lookup. By default, the resolver waits five
+/// seconds for each dead name server, and uses up to three.
+const SLOW_DNS_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The pause between those attempts.
+const SLOW_DNS_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A connection factory for one node on Redis or Valkey.
 pub struct RedisNode {
@@ -87,13 +94,7 @@ impl RedisNode {
         // An evicted counter only costs a block of tokens.
         let endpoint = SharedDataLossState::new(address.label().to_string(), is_lock_node);
         let discovery = address.topology().map(|topology| {
-            let tcp_user_timeout = MIN_TCP_USER_TIMEOUT.max(connect_timeout);
-            let dialer = Dialer {
-                tls: tls.clone(),
-                connect_timeout,
-                tcp_user_timeout,
-                scripts: scripts.clone(),
-            };
+            let dialer = Dialer { tls: tls.clone(), connect_timeout, scripts: scripts.clone() };
             Discovery::new(address, topology.clone(), dialer)
         });
 
@@ -131,8 +132,51 @@ impl RedisNode {
         Self { message_buffer: PREFLIGHT_MESSAGE_BUFFER, ..self }
     }
 
-    fn tcp_user_timeout(&self) -> Duration {
-        MIN_TCP_USER_TIMEOUT.max(self.connect_timeout)
+    fn tcp_settings(&self) -> TcpSettings {
+        TcpSettings::new(self.connect_timeout)
+    }
+
+    /// Runs `attempt`, which connects to this node within a time limit. Repeats it if it has failed
+    /// in a slow lookup, whose answer serves a later attempt.
+    #[doc(hidden)]
+    pub async fn retry_while_dns_is_slow<T, E, Attempt>(
+        &self,
+        attempt: impl Fn() -> Attempt,
+    ) -> Result<T, E>
+    where
+        Attempt: Future<Output = Result<T, E>>,
+    {
+        let deadline = SystemEnv.now() + SLOW_DNS_TIMEOUT;
+        let mut result = attempt().await;
+        if !self.hosts().iter().any(|host| dns::unanswered(host).is_some()) {
+            return result;
+        }
+
+        while result.is_err() && SystemEnv.now() < deadline {
+            sleep(SLOW_DNS_RETRY_INTERVAL).await;
+            result = attempt().await;
+        }
+        result
+    }
+
+    /// Returns the hosts in the node's URL, and that of its announced primary.
+    fn hosts(&self) -> Vec<String> {
+        let listed = match &self.address.location {
+            Location::Fixed(Transport::Tcp { host, .. }) => return vec![host.clone()],
+            _ => self.address.topology().map_or(&[][..], Topology::hosts),
+        };
+        let announced = self.discovery.as_ref().and_then(Discovery::announced_primary);
+        listed.iter().chain(&announced).map(|address| address.host.clone()).collect()
+    }
+
+    /// Describes each listed Sentinel that names no primary. Call it after a successful
+    /// [`Self::open`].
+    #[doc(hidden)]
+    pub async fn failed_sentinels(&self) -> Vec<String> {
+        match &self.discovery {
+            Some(discovery) => discovery.failed_sentinels().await,
+            None => Vec::new(),
+        }
     }
 
     /// Builds the configuration for the `fred` Redis client. It selects no database, because all
@@ -213,7 +257,7 @@ impl RedisNode {
         connection.tcp.nodelay = Some(true);
         #[cfg(target_os = "linux")]
         {
-            connection.tcp.user_timeout = Some(self.tcp_user_timeout());
+            connection.tcp.user_timeout = Some(self.tcp_settings().user_timeout);
         }
 
         let secrets = SecretMask::new(password.clone());
@@ -241,8 +285,8 @@ impl RedisNode {
         }
 
         let tls = self.tls.as_deref().map(NodeTls::config);
-        let timeout = self.tcp_user_timeout();
-        RedisConnection::connect(&self.address, tls, timeout, self.scripts.clone(), true).await.ok()
+        let tcp = self.tcp_settings();
+        RedisConnection::connect(&self.address, tls, tcp, self.scripts.clone(), true).await.ok()
     }
 
     /// Opens a command connection like [`Node::connect`], but with a typed error.
@@ -255,13 +299,13 @@ impl RedisNode {
     }
 
     async fn open_fixed(&self) -> Result<Box<dyn Connection>, OpenError> {
-        let timeout = self.tcp_user_timeout();
+        let tcp = self.tcp_settings();
         let is_lock_node = self.is_lock_node;
         let settings = (self.address.clone(), self.tls.clone(), self.scripts.clone());
         let open = move || {
             let (node, tls, scripts) = settings.clone();
             let tls = tls.as_deref().map(NodeTls::config);
-            async move { RedisConnection::connect(&node, tls, timeout, scripts, is_lock_node).await }
+            async move { RedisConnection::connect(&node, tls, tcp, scripts, is_lock_node).await }
         };
 
         let mut connection = open().await?.with_endpoint(self.endpoint.clone());
@@ -279,6 +323,16 @@ impl Node for RedisNode {
 
     fn may_be_load_balanced(&self) -> bool {
         self.discovery.is_none()
+    }
+
+    fn explain_timeout(&self, timeout: OpenError) -> OpenError {
+        if let Location::Fixed(Transport::Tcp { host, .. }) = &self.address.location {
+            return timeout.waiting_for(host);
+        }
+        match self.discovery.as_ref().and_then(Discovery::announced_primary) {
+            Some(primary) => timeout.waiting_for(&primary.host).at_primary(primary),
+            None => timeout,
+        }
     }
 
     fn probe_last_server(&self) -> BoxFuture<'_, Option<ServerInfo>> {

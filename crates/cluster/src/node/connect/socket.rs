@@ -9,7 +9,6 @@
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
@@ -20,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::current_server::{CommandServer, CurrentServer};
 use super::gateway_slot::GatewaySlot;
 use super::socket_state::SocketState;
-use super::stream::{self, AsyncStream};
+use super::stream::{self, AsyncStream, TcpSettings};
 use super::{accepted_passwords, dns_watch};
 use crate::node::address::{Location, ServerAddress, Transport};
 use crate::node::pipeline::{CommandTransport, PipelinePlanner, SharedDataLossState};
@@ -57,17 +56,15 @@ pub struct RedisConnection {
 
 impl RedisConnection {
     /// Connects to a Redis server, authenticates and selects the database.
-    ///
-    /// The kernel closes a TCP connection whose data stays unacknowledged for `tcp_user_timeout`.
     pub(crate) async fn connect(
         address: &ServerAddress,
         tls: Option<ClientConfig>,
-        tcp_user_timeout: Duration,
+        settings: TcpSettings,
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, OpenError> {
         let tls = tls.map(|tls| address.adapt_tls(tls));
-        let socket = stream::connect(address, tls, tcp_user_timeout).await;
+        let socket = stream::connect(address, tls, settings).await;
         let (socket, peer) = socket.map_err(|error| OpenError::other(describe_io_error(&error)))?;
 
         let endpoint = address.with_database(peer.map_or(address.label(), |peer| peer.to_string()));
@@ -328,6 +325,8 @@ impl Connection for RedisConnection {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -343,7 +342,13 @@ mod tests {
         let address =
             ServerAddress::parse(&format!("redis://{}", listener.local_addr().unwrap())).unwrap();
         let (connection, accepted) = tokio::join!(
-            RedisConnection::connect(&address, None, Duration::from_secs(60), scripts(), true),
+            RedisConnection::connect(
+                &address,
+                None,
+                TcpSettings::new(Duration::from_secs(60)),
+                scripts(),
+                true
+            ),
             listener.accept()
         );
         (connection.unwrap(), accepted.unwrap().0)
@@ -451,7 +456,13 @@ mod tests {
             peer
         };
         let (opened, _peer) = tokio::join!(
-            RedisConnection::connect(&address, None, Duration::from_secs(60), scripts(), true),
+            RedisConnection::connect(
+                &address,
+                None,
+                TcpSettings::new(Duration::from_secs(60)),
+                scripts(),
+                true
+            ),
             refusing
         );
         let Err(OpenError { message: why, .. }) = opened else {

@@ -6,23 +6,27 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use redlock_types::dns;
 use redlockd_engine::nodes::node_identity::EndpointStatus;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 /// How long to wait for a connection to one IP address before also trying the host's next address
 /// (RFC 8305).
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
+/// The duration from which a lookup's answer serves later attempts, unless these have less time.
+pub(super) const SLOW_LOOKUP: Duration = Duration::from_secs(2);
+
 /// Connects to the first address of `host` that accepts, trying them in resolver order.
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    connect_any(lookup_host((host, port)).await?.collect()).await
+    connect_any(dns::resolve(host, port, SLOW_LOOKUP).await?).await
 }
 
 /// Resolves `host` to an address that accepts connections. A single address is returned without
 /// testing it.
 pub async fn resolve_reachable(host: &str, port: u16) -> io::Result<SocketAddr> {
-    let addresses: Vec<SocketAddr> = lookup_host((host, port)).await?.collect();
+    let addresses = dns::resolve(host, port, SLOW_LOOKUP).await?;
     match addresses.as_slice() {
         [only] => Ok(*only),
         _ => connect_any(addresses).await?.peer_addr(),
@@ -32,7 +36,13 @@ pub async fn resolve_reachable(host: &str, port: u16) -> io::Result<SocketAddr> 
 /// Tries to connect to `endpoint`, which is `host:port` with an optional `/database`.
 pub(in crate::node) async fn test_endpoint(endpoint: &str) -> EndpointStatus {
     let address = endpoint.split('/').next().unwrap_or_default();
-    match TcpStream::connect(address).await.map_err(|error| error.kind()) {
+    let Some((host, port)) = split_port(address) else { return EndpointStatus::Accepting };
+    let connect = async {
+        let addresses = dns::resolve(host, port, SLOW_LOOKUP).await?;
+        TcpStream::connect(&addresses[..]).await
+    };
+
+    match connect.await.map_err(|error| error.kind()) {
         Err(io::ErrorKind::ConnectionRefused) => EndpointStatus::Refusing,
         Err(
             io::ErrorKind::TimedOut
@@ -44,11 +54,17 @@ pub(in crate::node) async fn test_endpoint(endpoint: &str) -> EndpointStatus {
     }
 }
 
+fn split_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+}
+
 pub(super) async fn is_refused(endpoint: &str) -> bool {
     test_endpoint(endpoint).await == EndpointStatus::Refusing
 }
 
-async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+/// Connects to the first of `addresses` that accepts.
+pub(super) async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut remaining = addresses.into_iter();
     let mut attempts = FuturesUnordered::from_iter(remaining.next().map(TcpStream::connect));
     let mut error = io::Error::new(

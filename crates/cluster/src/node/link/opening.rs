@@ -11,7 +11,9 @@ use redlockd_engine::nodes::node_identity::EndpointStatus;
 
 use super::NodeLink;
 use super::operation_queue::Reachability;
-use crate::node::{Connection, ConnectionError, DiscoveredPrimary, HashSlotProblem, ServerInfo};
+use crate::node::{
+    Connection, ConnectionError, DiscoveredPrimary, HashSlotProblem, OpenError, ServerInfo,
+};
 
 /// The number of connection attempts that can start while a reconnect hangs.
 const MAX_HEDGED_ATTEMPTS: u32 = 3;
@@ -37,7 +39,8 @@ impl NodeLink {
             Some(opened) = self.run_hedged_attempts(), if is_hedged => Ok(opened),
             () = self.env.sleep_until(started + self.timing.connect) => {
                 let timeout = self.describe_timeout(self.timing.connect);
-                Err(Reachability::Down(format!("the Redis connection attempt timed out after {timeout}").into()))
+                let error = OpenError::other(format!("the Redis connection attempt timed out after {timeout}"));
+                Err(Reachability::Down(self.node.explain_timeout(error).message))
             }
         };
 

@@ -252,7 +252,7 @@ impl ClusterMembers {
     ) -> (HostPort, Result<(ServerEndpoint, SlotMap), OpenError>) {
         let answer = self.ask(&member, slot, dialer, login);
         let answer = timeout(dialer.discovery_timeout(), answer).await;
-        let answer = answer.unwrap_or_else(|_| Err(OpenError::other("no response")));
+        let answer = answer.unwrap_or_else(|_| Err(member.no_response()));
         (member.address, answer)
     }
 

@@ -9,7 +9,7 @@ use crate::node::OpenError;
 use crate::node::address::ServerAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::connect::socket::RedisConnection;
-use crate::node::connect::stream;
+use crate::node::connect::stream::{self, TcpSettings};
 use crate::node::wire::scripts::Scripts;
 use crate::tls::nodes::{NodeTls, describe_io_error};
 
@@ -43,6 +43,11 @@ impl ServerEndpoint {
         }
     }
 
+    /// Returns the error for a server that has not responded in time.
+    pub(super) fn no_response(&self) -> OpenError {
+        OpenError::other("no response").waiting_for(&self.address.host)
+    }
+
     /// Returns the hostname to check the TLS certificate against when connecting by IP address.
     ///
     /// This name is tried before the IP address. `None` means that only the host in `address` is
@@ -63,7 +68,6 @@ fn is_ip_address(host: &str) -> bool {
 pub(in crate::node::connect) struct Dialer {
     pub tls: Option<Arc<NodeTls>>,
     pub connect_timeout: Duration,
-    pub tcp_user_timeout: Duration,
     pub scripts: Arc<Scripts>,
 }
 
@@ -103,8 +107,11 @@ impl Dialer {
         login: &ServerAddress,
         certificate_name: &str,
     ) -> std::io::Result<Box<dyn stream::AsyncStream>> {
-        let stream =
-            stream::connect_tcp(&address.host, address.port, self.tcp_user_timeout).await?;
+        // An attempt can need two lookups: of a cluster member, and of the primary that it names.
+        let mut settings = TcpSettings::new(self.connect_timeout);
+        settings.slow_lookup /= 2;
+
+        let stream = stream::connect_tcp(&address.host, address.port, settings).await?;
         if !login.is_encrypted() {
             return Ok(stream::boxed(stream));
         }

@@ -8,11 +8,12 @@
 use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 use super::current_server::CurrentServer;
 use super::socket::RedisConnection;
 use crate::node::address::ServerAddress;
-use crate::node::address::topology::Topology;
+use crate::node::address::topology::{HostPort, Topology};
 use crate::node::pipeline::{CommandTransport, PipelinePlanner, SharedDataLossState};
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::{
@@ -41,6 +42,8 @@ pub(super) struct Discovery {
     dialer: Arc<Dialer>,
     kind: Arc<NodeKind>,
     current: CurrentServer<ServerEndpoint>,
+    /// The primary that the latest connection attempt has found. `None` during its discovery.
+    announced: Mutex<Option<HostPort>>,
 }
 
 enum NodeKind {
@@ -61,7 +64,13 @@ impl Discovery {
                 NodeKind::Sentinel(SentinelNode::new(service, sentinels, login, dialer.clone()))
             }
         };
-        Self { login: login.clone(), dialer, kind: Arc::new(kind), current: CurrentServer::new() }
+        Self {
+            login: login.clone(),
+            dialer,
+            kind: Arc::new(kind),
+            current: CurrentServer::new(),
+            announced: Mutex::default(),
+        }
     }
 
     /// Replaces a slot node's own member list. Has no effect once a connection exists.
@@ -76,10 +85,13 @@ impl Discovery {
         &self,
         detection: Arc<SharedDataLossState>,
     ) -> Result<Box<dyn Connection>, OpenError> {
+        *self.announced.lock() = None;
         let (server, config_epoch) = match &*self.kind {
             NodeKind::Slot(slot) => (slot.find_primary(&self.dialer, &self.login).await?, None),
             NodeKind::Sentinel(sentinel) => sentinel.find_primary().await?,
         };
+        *self.announced.lock() = Some(server.address.clone());
+
         let mut socket = self
             .dialer
             .open(&server, &self.login)
@@ -97,6 +109,19 @@ impl Discovery {
             placement: OnceLock::new(),
             current: self.current.clone(),
         }))
+    }
+
+    /// Returns the primary that the latest connection attempt has found, if it got that far.
+    pub(super) fn announced_primary(&self) -> Option<HostPort> {
+        self.announced.lock().clone()
+    }
+
+    /// Describes each listed Sentinel that names no primary. Empty for a slot node.
+    pub(super) async fn failed_sentinels(&self) -> Vec<String> {
+        match &*self.kind {
+            NodeKind::Slot(_) => Vec::new(),
+            NodeKind::Sentinel(sentinel) => sentinel.failed_sentinels().await,
+        }
     }
 
     /// Connects to the node's last primary, without a discovery. Returns `None` after an error.

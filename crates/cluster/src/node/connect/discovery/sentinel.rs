@@ -53,6 +53,13 @@ struct SentinelState {
     error: Option<String>,
 }
 
+impl SentinelState {
+    /// Returns whether the latest query has named a primary.
+    fn has_answered(&self) -> bool {
+        self.answer.is_some() && self.error.is_none()
+    }
+}
+
 /// The state of the periodic queries to one node's Sentinels, with their latest replies.
 struct SentinelQueries {
     service: String,
@@ -101,6 +108,18 @@ impl SentinelNode {
         let states = poll.states.borrow();
         let (primary, epoch) = poll.confirmed(&states).ok_or_else(|| poll.no_majority(&states))?;
         Ok((poll.sentinels[0].announced(&primary.host, primary.port, None), *epoch))
+    }
+
+    /// Describes each Sentinel that names no primary within the discovery timeout.
+    pub(super) async fn failed_sentinels(&self) -> Vec<String> {
+        let poll = &self.poll;
+        let mut changes = poll.states.subscribe();
+        let all_answer = changes.wait_for(|states| states.iter().all(SentinelState::has_answered));
+        let _ = timeout(poll.dialer.discovery_timeout(), all_answer).await.is_ok();
+
+        let states = poll.states.borrow();
+        let failed = (0..states.len()).filter(|index| !states[*index].has_answered());
+        failed.map(|index| poll.describe_sentinel(&states, index)).collect()
     }
 
     pub(super) fn placement(
@@ -170,7 +189,7 @@ impl SentinelQueries {
             return format!("{address}: {error}");
         }
         let Some(answer) = &states[index].answer else {
-            return format!("{address}: no response");
+            return format!("{address}: {}", self.sentinels[index].no_response());
         };
 
         let duplicate = states[..index]
@@ -196,7 +215,8 @@ impl SentinelQueries {
         loop {
             let sent_at = self.elapsed();
             let answer = timeout(ANSWER_TIMEOUT, self.ask(index, &mut socket, sent_at)).await;
-            let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
+            let answer =
+                answer.unwrap_or_else(|_| Err(self.sentinels[index].no_response().to_string()));
 
             self.states.send_modify(|states| match answer {
                 Ok(state) => states[index] = state,
