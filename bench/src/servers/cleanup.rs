@@ -116,7 +116,7 @@ impl Cleanup {
         loop {
             let is_final = Instant::now() > deadline;
             let is_alone = link.info("clients", "connected_clients").await?.as_deref() == Some("1");
-            if is_alone || link.time_left_ms(SERVERS_IN_USE_KEY).await?.is_none() {
+            if is_alone || link.get(SERVERS_IN_USE_KEY.as_bytes()).await?.is_none() {
                 return Ok(false);
             }
             if is_final {
@@ -139,10 +139,13 @@ impl Cleanup {
 
     async fn delete_keys(&self, server: &NodeLocation, fixed: &[String]) -> Result<(), Error> {
         let mut link = server.connect().await?;
-        let mut keys = self.find_locks(&mut link).await?;
-        keys.extend(self.find_notes(&mut link).await?);
-        link.delete(&keys).await?;
-        link.delete(fixed).await
+        let is_counter = self.counter.as_ref().is_some_and(|counter| counter.url == server.url);
+        if !is_counter {
+            let mut keys = self.find_locks(&mut link).await?;
+            keys.extend(self.find_notes(&mut link).await?);
+            link.delete(&keys).await?;
+        }
+        link.expire(fixed).await
     }
 
     /// Returns the keys of the locks that remain, and of the metadata that can remain.

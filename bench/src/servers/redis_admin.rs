@@ -24,9 +24,6 @@ const KEYS_PER_COMMAND: usize = 500;
 /// The number of keys in one pipeline of such commands.
 const KEYS_PER_ROUND_TRIP: usize = 20_000;
 
-/// The reply of `PTTL` for a key that does not exist.
-const PTTL_MISSING: i64 = -2;
-
 /// A direct connection to a Redis server for statistics and administrative commands.
 pub struct RedisAdminClient {
     url: String,
@@ -182,16 +179,29 @@ impl RedisAdminClient {
         Ok(entries.filter_map(|(key, value)| value.map(|value| (key.clone(), value))).collect())
     }
 
-    /// Returns those of `keys` that do not exist. The proxy's ACL does not allow `EXISTS`.
+    /// Returns those of `keys` that do not exist. `GET` is the only read that every documented ACL
+    /// allows.
     pub async fn missing_keys(&mut self, keys: &[&str]) -> Result<Vec<String>, Error> {
-        let mut commands = redis::pipe();
+        let mut missing = Vec::new();
         for key in keys {
-            commands.cmd("PTTL").arg(key);
+            let read = redis::cmd("GET").arg(key).query_async(&mut self.connection).await;
+            match read {
+                Ok(Value::Nil) => missing.push((*key).to_owned()),
+                Err(error) if error.code() != Some("WRONGTYPE") => {
+                    return Err(format!("{}: {error}", self.url).into());
+                }
+                _ => {}
+            }
         }
+        Ok(missing)
+    }
 
-        let entries = keys.iter().zip(self.query_all::<i64>(&commands).await?);
-        let missing = entries.filter(|(_, time_left)| *time_left == PTTL_MISSING);
-        Ok(missing.map(|(key, _)| (*key).to_owned()).collect())
+    /// Deletes `keys` by letting them expire, because a counter server's ACL does not allow `DEL`.
+    pub async fn expire(&mut self, keys: &[String]) -> Result<(), Error> {
+        for key in keys {
+            self.query::<u64>(redis::cmd("PEXPIREAT").arg(key).arg(1)).await?;
+        }
+        Ok(())
     }
 
     /// Deletes `keys`.

@@ -24,6 +24,24 @@ fn start_load_with(command: Command, node: &Server) -> Load {
 }
 
 #[test]
+fn a_run_works_and_cleans_up_with_the_documented_acls() {
+    let docs = include_str!("../../../docs/operations.md");
+    let rules = docs.lines().filter(|line| line.starts_with("ACL SETUSER proxy"));
+    let cluster = dev::start(1, true, None).unwrap();
+    let servers = [&cluster.nodes[0], cluster.fence.as_ref().unwrap()];
+    for (server, rule) in servers.iter().zip(rules) {
+        query::<()>(server, &Vec::from_iter(rule.split_whitespace()).join(" "));
+    }
+
+    let [node, counter] = servers.map(|server| server.url().replace("://", "://proxy:password@"));
+    Load::start(&format!("--nodes {node} --fencing-url {counter} {SHORT}")).expect_success();
+
+    for server in servers {
+        assert_eq!(keys(server, "*"), [""; 0]);
+    }
+}
+
+#[test]
 fn a_run_removes_its_keys_without_visiting_those_of_other_programs() {
     let cluster = dev::start(3, true, None).unwrap();
     let counter = cluster.fence.as_ref().unwrap();
@@ -59,7 +77,7 @@ fn a_run_removes_its_keys_without_visiting_those_of_other_programs() {
         // A starting proxy samples a limited number of keys in a script.
         let direct = Vec::from_iter(commands.lines().filter(|line| !line.contains(" lua] ")));
         let was_sent = |command: &str| direct.iter().any(|line| line.contains(command));
-        assert!(was_sent("\"DEL\"") && !was_sent("\"SCAN\""));
+        assert!(was_sent("\"PEXPIREAT\" \"redlockd:") && !was_sent("\"SCAN\""));
     }
 }
 
