@@ -94,3 +94,23 @@ async fn a_deadlock_is_broken_after_100_ms_and_only_if_its_leases_are_held() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_reason_is_reported_although_one_node_has_lost_it() {
+    for emptied in 0..3 {
+        let world = world(3).await;
+        let caller = Arc::new(CallerInfo { reason: "backup".to_owned(), ..CallerInfo::default() });
+        let id = hold(&world, AcquireRequest { caller, ..spec(60_000) }).await;
+        let lease = lease_id(id.value.as_str().as_bytes());
+        sleep(Duration::from_millis(5)).await;
+        world.nodes[emptied].with(|state| state.server.delete(&format!("redlockd:about:{lease}")));
+
+        let ttl = spec(60_000).ttl;
+        world.coordinator.renew(&id, ttl, world.coordinator.now()).await.unwrap();
+        sleep(Duration::from_millis(5)).await;
+        assert_eq!(world.nodes[emptied].stored(&format!("redlockd:about:{lease}")).len(), 2);
+
+        let found = world.coordinator.lease_metadata([lease].into_iter()).await;
+        assert_eq!(found[0].as_ref().unwrap().0.reason, "backup", "node {emptied}");
+    }
+}

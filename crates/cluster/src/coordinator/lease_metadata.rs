@@ -201,7 +201,8 @@ impl Coordinator {
         &self,
         leases: impl Iterator<Item = LeaseId>,
     ) -> Vec<Option<(LeaseMetadata, Duration)>> {
-        let notes = self.read_notes(leases.map(metadata_key).collect()).await;
+        let keys = leases.map(metadata_key).collect();
+        let notes = self.read_notes_preferring(keys, LeaseMetadata::has_caller).await;
         let now = Duration::from_millis(self.wall_ms());
 
         notes

@@ -152,8 +152,18 @@ impl Coordinator {
     /// Reads keys that store diagnostic text, such as lease metadata, from the nodes. Returns each
     /// key's text and remaining TTL, or `None` for a missing key.
     pub(super) async fn read_notes(&self, keys: Vec<Key>) -> Vec<Option<MetadataKeyValue>> {
+        self.read_notes_preferring(keys, |_| false).await
+    }
+
+    /// Reads like [`Self::read_notes`], but prefers the texts that pass `is_preferred` to newer ones.
+    pub(super) async fn read_notes_preferring(
+        &self,
+        keys: Vec<Key>,
+        is_preferred: fn(&str) -> bool,
+    ) -> Vec<Option<MetadataKeyValue>> {
         let Some(key) = keys.first().cloned() else { return Vec::new() };
-        let fan_out = Arc::new(FanOut::new(MetadataKeyQuery::new(self.quorum(), keys.len())));
+        let query = MetadataKeyQuery::new(self.quorum(), keys.len()).preferring(is_preferred);
+        let fan_out = Arc::new(FanOut::new(query));
         let read = Operation::ReadNotes { key, keys: pack(&keys) };
 
         // This read is not a vote, so it bypasses request tracing.

@@ -37,6 +37,13 @@ impl LeaseMetadata {
         }
     }
 
+    /// Returns whether stored metadata has the second line. A renewal cannot restore that line on a
+    /// node that has lost it.
+    #[doc(hidden)]
+    pub fn has_caller(text: &str) -> bool {
+        text.contains('\n')
+    }
+
     /// Parses stored metadata. Returns `None` if the text is malformed.
     pub fn read(text: &str) -> Option<Self> {
         let (first, rest) = text.split_once('\n').unwrap_or((text, ""));

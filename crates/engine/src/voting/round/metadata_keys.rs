@@ -20,12 +20,26 @@ pub struct MetadataKeyQuery {
     newest: Vec<Option<MetadataKeyValue>>,
     successes: usize,
     replies: usize,
+    /// The test for a value that takes precedence over newer ones.
+    is_preferred: fn(&str) -> bool,
 }
 
 impl MetadataKeyQuery {
     /// Starts a query on all nodes. `notes` is the number of keys to read.
     pub fn new(quorum: Quorum, notes: usize) -> Self {
-        Self { quorum, newest: vec![None; notes], successes: 0, replies: 0 }
+        Self {
+            quorum,
+            newest: vec![None; notes],
+            successes: 0,
+            replies: 0,
+            is_preferred: |_| false,
+        }
+    }
+
+    /// Prefers the values that pass `is_preferred`, even to newer ones.
+    #[doc(hidden)]
+    pub fn preferring(self, is_preferred: fn(&str) -> bool) -> Self {
+        Self { is_preferred, ..self }
     }
 
     /// Records a node's reply. Returns the newest value of each key as soon as a quorum has
@@ -54,10 +68,13 @@ impl MetadataKeyQuery {
     }
 
     fn keep_newest(&mut self, values: Vec<MetadataKeyValue>) {
-        for (newest, (text, left_ms)) in self.newest.iter_mut().zip(values) {
-            let is_missing = text.is_empty();
-            if !is_missing && newest.as_ref().is_none_or(|(_, known_ms)| *known_ms < left_ms) {
-                *newest = Some((text, left_ms));
+        let is_preferred = self.is_preferred;
+        let rank = |(text, left_ms): &MetadataKeyValue| (is_preferred(text), *left_ms);
+
+        for (newest, value) in self.newest.iter_mut().zip(values) {
+            let is_missing = value.0.is_empty();
+            if !is_missing && newest.as_ref().is_none_or(|known| rank(known) < rank(&value)) {
+                *newest = Some(value);
             }
         }
     }
