@@ -9,7 +9,7 @@ use redlockd_engine::admission::permissions::{NamePatterns, Permission};
 use super::{USAGE, output_exit_code};
 use crate::commands::args::{CanArgs, TokenArgs};
 use redlockd_api::access::file::load;
-use redlockd_api::access::{AccessPolicy, Identity, PeerCredentials, new_token};
+use redlockd_api::access::{AccessPolicy, Identity, PeerCredentials, certificate_name, new_token};
 
 /// Runs `redlockd can`: prints whether the access file grants a permission to a client.
 ///
@@ -100,9 +100,10 @@ fn find_identity(access: &AccessPolicy, who: &str) -> Result<Identity, String> {
             user: Some(user.parse().map_err(|_| format!("{user:?} is not a numeric user ID"))?),
             ..PeerCredentials::default()
         },
-        Some(_) => {
-            PeerCredentials { certificate: vec![who.to_owned()], ..PeerCredentials::default() }
-        }
+        Some(_) => PeerCredentials {
+            certificate: vec![certificate_name(who)?],
+            ..PeerCredentials::default()
+        },
         None => return Err(format!("the access file has no identity named {who:?}")),
     };
 

@@ -23,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tracing::warn;
 
-use redlockd_api::access::PeerCredentials;
+use redlockd_api::access::{PeerCredentials, UNNAMED_CERTIFICATE};
 use redlockd_api::telemetry::log_throttle::LogThrottle;
 
 /// Maximum number of concurrent TLS handshakes.
@@ -64,7 +64,10 @@ impl ClientStream {
             Self::Tls(stream) => {
                 let (stream, tls) = stream.get_ref();
                 let chain = tls.peer_certificates().unwrap_or_default();
-                let certificate = chain.first().map(server::subject_names).unwrap_or_default();
+                let mut certificate = chain.first().map(server::subject_names).unwrap_or_default();
+                if certificate.is_empty() && !chain.is_empty() {
+                    certificate.push(UNNAMED_CERTIFICATE.to_owned());
+                }
                 PeerCredentials { certificate, address: stream.peer_addr().ok(), user: None }
             }
             Self::Unix(stream) => PeerCredentials {

@@ -327,7 +327,10 @@ impl CallerAuthorizerState {
         let by = match &self.credentials {
             Some(Credentials { token: Some(_), .. }) => "token",
             Some(Credentials { peer_credentials, .. })
-                if !peer_credentials.certificate.is_empty() =>
+                if peer_credentials
+                    .certificate
+                    .iter()
+                    .any(|name| name != super::UNNAMED_CERTIFICATE) =>
             {
                 "certificate"
             }

@@ -20,6 +20,8 @@ use crate::telemetry::log_throttle::LogThrottle;
 /// Maximum size of the access file in bytes, far above that of any hand-written file.
 const MAX_FILE_SIZE: u64 = 4 << 20;
 
+const NO_IDENTITY: &str = "the file has no identity; to admit nobody, write the line [nobody]";
+
 /// The reloadable access file and the policy most recently loaded from it.
 pub struct AccessFile {
     path: PathBuf,
@@ -93,6 +95,10 @@ impl AccessFile {
 
         let parsed = read.and_then(|text| {
             let access = parse(&self.path, &text)?;
+            // A generator that has failed, or is still writing, leaves an empty file.
+            if access.identities.is_empty() && !state.access.identities.is_empty() {
+                return Err(format_errors(&self.path, &[NO_IDENTITY.to_owned()]));
+            }
             (self.validate)(&access).map(|()| (access, text))
         });
         match parsed {
@@ -193,13 +199,17 @@ mod tests {
         )
         .unwrap();
         let first = file.access();
-        for wrong in ["[orders]\nlock = [", &example()] {
+        for wrong in ["[orders]\nlock = [", &example(), "", "# generated\n"] {
             write(wrong);
             file.reload();
-            assert!(Arc::ptr_eq(&first, &file.access()), "{wrong}");
+            assert!(Arc::ptr_eq(&first, &file.access()) && file.is_rejected(), "{wrong}");
         }
         write("[orders]\nlock = [\"new\"]");
         file.reload();
         assert!(file.access().named("ci").is_none() && file.access().named("orders").is_some());
+
+        write("[nobody]");
+        assert_eq!(file.reload(), Some(Ok(())));
+        assert!(file.access().identify(&Default::default(), None).is_err());
     }
 }

@@ -29,6 +29,11 @@ pub mod file;
 /// Name of the identity for callers that send no token and match no other identity.
 pub const ANYBODY: &str = "anybody";
 
+/// The entry of [`PeerCredentials::certificate`] for a certificate without a URI or DNS name. It
+/// matches no identity.
+#[doc(hidden)]
+pub const UNNAMED_CERTIFICATE: &str = "";
+
 /// A named caller from the access file, with its credentials, permissions and limits.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
@@ -117,6 +122,15 @@ impl fmt::Display for AccessDenied {
             }
             Self::Stranger(AuthenticationError::Token) => {
                 write!(f, "the bearer token is not listed in {FILE}")
+            }
+            Self::Stranger(AuthenticationError::Certificate(names))
+                if names == &[UNNAMED_CERTIFICATE] =>
+            {
+                write!(
+                    f,
+                    "the client certificate has no URI or DNS name, and redlockd ignores its common \
+                     name; issue it with a subjectAltName that {FILE} lists"
+                )
             }
             Self::Stranger(AuthenticationError::Certificate(names)) => {
                 write!(
@@ -231,7 +245,8 @@ impl AccessPolicy {
             }
             "certificates" => {
                 let texts = string_list(value)?;
-                let names = texts.iter().map(|text| certificate(text)).collect::<Result<_, _>>()?;
+                let names =
+                    texts.iter().map(|text| certificate_name(text)).collect::<Result<_, _>>()?;
                 identity.certificates = patterns(names)?;
                 self.check_no_overlap(|other| {
                     identity.certificates.first_overlap(&other.certificates).is_some()
@@ -377,14 +392,25 @@ fn patterns(strings: Vec<String>) -> Result<NamePatterns, String> {
     })
 }
 
-fn certificate(text: &str) -> Result<String, String> {
-    match text.split_once(':') {
-        Some(("dns", host)) => Ok(format!("dns:{}", host.to_lowercase())),
-        Some(_) => Ok(text.to_owned()),
-        None => Err(format!(
+/// Converts a certificate name to the form in [`PeerCredentials`]. Accepts OpenSSL's notation.
+#[doc(hidden)]
+pub fn certificate_name(text: &str) -> Result<String, String> {
+    let Some((kind, name)) = text.split_once(':') else {
+        return Err(format!(
             "invalid certificate name {text:?}: expected a name such as \
              spiffe://prod.example/orders or dns:worker"
-        )),
+        ));
+    };
+
+    match kind.to_lowercase().as_str() {
+        "dns" => Ok(format!("dns:{}", name.to_lowercase())),
+        "uri" if name.contains(':') => Ok(name.to_owned()),
+        // An error would keep a file that earlier versions accept from loading.
+        "cn" | "email" | "ip" | "ip address" => {
+            tracing::warn!("certificate name {text:?} never matches; use a URI or dns:HOST");
+            Ok(text.to_owned())
+        }
+        _ => Ok(text.to_owned()),
     }
 }
 
@@ -433,6 +459,17 @@ mod tests {
              = [\"1001\", \"root\"]\nlock = [\"ci/*\"]\n[oncall]\noperate = true\nsee = [\"*\"]\n",
             hash_token("rlt_secret")
         )
+    }
+
+    #[test]
+    fn a_certificate_name_matches_in_the_notation_of_openssl() {
+        let file = r#"a.certificates = ["DNS:Worker.internal", "URI:spiffe://prod/Orders"]"#;
+        let access = AccessPolicy::parse(file).unwrap();
+
+        for name in ["dns:worker.internal", "spiffe://prod/Orders"] {
+            assert!(access.with_certificate(name).is_some(), "{name}");
+        }
+        assert!(access.with_certificate(UNNAMED_CERTIFICATE).is_none());
     }
 
     #[test]

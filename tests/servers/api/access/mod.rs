@@ -252,6 +252,12 @@ async fn reloaded_client_ca_applies_to_new_connections() {
     assert!(accepts_client_of(&files));
     assert!(!accepts_client_of(&new_files));
 
+    // A certificate with only an IP address has no name that an identity could list.
+    let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path_str(path));
+    let args = ["--ca-file", ca, "--cert-file", cert, "--key-file", key];
+    let unnamed = get_lock(&format!("https://{}", proxy.grpc), &args);
+    assert_contains(&unnamed.stderr, &["has no URI or DNS name"]);
+
     std::fs::copy(&new_files.ca, &client_ca).unwrap();
     proxy.process.signal(Signal::SIGHUP);
     until("the other CA", || async { accepts_client_of(&new_files).then_some(()) }).await;
