@@ -1,8 +1,8 @@
 //! Random runs in which an operator ends quarantines (`docs/design/protocol/recovery.md`, "Ending a
 //! quarantine").
 //!
-//! A lock may be granted twice only after the command, and only if no node that the proxy could reach
-//! stored it then. Tokens must increase.
+//! A lock may be granted twice only after the command, and only if no node stored it then.
+//! Tokens must increase.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,9 +13,7 @@ use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use redlockd_cluster::groups::QuarantineEndError;
-use redlockd_cluster::node::link::operation_queue::Reachability;
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::quorum::node_incarnation::NodeSet;
 
 use crate::availability::{Job, require_all_votes, violate};
 use crate::deployments::{keep_safety_violations, pick};
@@ -37,8 +35,11 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time after which the command line gives up, as it must at a killed proxy.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The interval at which a run records which nodes the proxy can reach during the command.
-const REACHABILITY_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a late node is cut off.
+const PARTITION: Duration = Duration::from_secs(8);
+
+/// The time after a partition in which every proxy reconnects.
+const RECONNECT_TIME: Duration = Duration::from_secs(2);
 
 /// The lead of the tokens over the clock that the command tolerates, in microseconds.
 const MAX_TOKEN_LEAD_US: u64 = 2_900_000;
@@ -98,8 +99,6 @@ struct Command {
     answered: RunTime,
     /// The lock values of each node when the command was sent, and when it was answered.
     nodes: Vec<[BTreeSet<String>; 2]>,
-    /// The nodes that the proxy could not reach at some time during the command.
-    unreachable: NodeSet,
 }
 
 impl Command {
@@ -126,7 +125,7 @@ fn excuse_lost_locks(judged: &mut RunResult, log: &Log, nodes: usize) {
                 continue;
             }
 
-            if copies.iter().all(|node| command.unreachable.has(*node)) {
+            if copies.is_empty() {
                 held.until = held.until.min(command.last_lost_grant);
             } else if held.until > command.answered {
                 judged.events.insert(PROTECTED.to_owned());
@@ -234,15 +233,30 @@ impl Run<'_> {
         }
     }
 
-    /// Restarts random nodes, each with or without its data. One may return only after the command.
+    /// Restarts random nodes, each with or without its data. One may return only after the command,
+    /// because it is stopped or cut off.
     async fn restart_some_nodes(&self) {
         let world = &self.world;
         let shared = &world.shared;
-        let late = shared.one_in(4).then(|| pick(world, world.size.nodes));
+        let late = shared.one_in(2).then(|| pick(world, world.size.nodes));
+
+        // The locks that are granted during a partition lack the late node.
+        let cut_off = late.filter(|_| shared.one_in(2));
+        let started = shared.now();
+        if let Some(site) = cut_off {
+            for proxy in 0..PROXIES {
+                let span = PARTITION;
+                Fault::Blackhole { proxy, site, requests: true, replies: true, span }
+                    .inject(world)
+                    .await;
+            }
+            shared.sleep(PARTITION / 3).await;
+        }
 
         let mut crashes = Vec::new();
         for site in 0..world.size.nodes {
             let (down, keeps) = match pick(world, 5) {
+                _ if cut_off == Some(site) => continue,
                 _ if late == Some(site) => (Duration::from_secs(6), SurvivingData::Everything),
                 0 => continue,
                 1 | 2 => (shared.span(1, 300), SurvivingData::Everything),
@@ -260,6 +274,10 @@ impl Run<'_> {
             }
         };
         tokio::join!(biased; join_all(crashes), operator);
+
+        if cut_off.is_some() {
+            shared.time.until(started + PARTITION + RECONNECT_TIME).await;
+        }
     }
 
     /// Empties all servers, and may restart the proxies, which then know no earlier token.
@@ -336,20 +354,8 @@ impl Run<'_> {
             proxy.gate.wait_until_running(shared.time).await;
             proxy.coordinator.weakest().end_quarantine().await
         };
-        let mut unreachable = NodeSet::default();
-        let record_reachability = async {
-            loop {
-                for (node, server) in proxy.coordinator.weakest().nodes().iter().enumerate() {
-                    if !matches!(server.status.reach, Reachability::Up) {
-                        unreachable = unreachable.with(node);
-                    }
-                }
-                shared.sleep(REACHABILITY_INTERVAL).await;
-            }
-        };
         let result = tokio::select! {
             biased;
-            result = record_reachability => result,
             result = call => result,
             () = shared.sleep(COMMAND_TIMEOUT) => Err(QuarantineEndError::TimedOut),
         };
@@ -368,7 +374,7 @@ impl Run<'_> {
         let nodes = before.into_iter().zip(self.stored_locks()).map(Into::into).collect();
         let mut log = self.log.borrow_mut();
         let last_lost_grant = log.old_primary_stopped.map_or(sent, |stopped| stopped.max(sent));
-        log.commands.push(Command { last_lost_grant, answered: shared.now(), nodes, unreachable });
+        log.commands.push(Command { last_lost_grant, answered: shared.now(), nodes });
         result.is_ok()
     }
 

@@ -17,6 +17,8 @@ use super::settings::check_reason;
 use super::unavailable_cause::UnavailableCause;
 use crate::proto;
 
+const UNREACHABLE: &str = "unreachable, unfit or loading its data; `redlockd nodes` shows which";
+
 impl Api {
     /// Handles `EndQuarantine`: resumes the fewest quarantined nodes that complete a quorum.
     #[doc(hidden)]
@@ -55,8 +57,9 @@ fn too_few_nodes(group: &NodeGroup, blockers: &[(NodeIndex, ResumptionBlocker)])
 }
 
 fn outvoted(group: &NodeGroup, blockers: &[(NodeIndex, ResumptionBlocker)]) -> ApiError {
-    let message = "the nodes below cannot resume yet, and may store locks that the others have \
-        lost; nothing was changed. Wait for these nodes, or stop them to give up those locks";
+    let message = "an empty node cannot resume safely without the nodes below; nothing was \
+        changed. Restore them, and repeat the command. If one is gone for good, start an empty \
+        server at its address, or wait until the quarantine ends";
     refusal(message.to_owned(), group, blockers)
 }
 
@@ -78,8 +81,7 @@ fn refusal(
 
 fn describe_blocker(blocker: &ResumptionBlocker, group: &str, node: &str) -> String {
     let wait = match blocker {
-        ResumptionBlocker::Unreachable => return "unreachable; start its server".to_owned(),
-        ResumptionBlocker::Loading => return "the server is loading its data from disk".to_owned(),
+        ResumptionBlocker::Unreachable => return UNREACHABLE.to_owned(),
         ResumptionBlocker::Status(status) => return status.describe(node),
         ResumptionBlocker::OldServer(Some(left)) => format!("in {}", format_duration(*left)),
         ResumptionBlocker::OldServer(None) => "when more nodes are reachable".to_owned(),
@@ -87,8 +89,9 @@ fn describe_blocker(blocker: &ResumptionBlocker, group: &str, node: &str) -> Str
 
     let flag = if group == DEFAULT_GROUP { String::new() } else { format!("--group {group} ") };
     format!(
-        "an old primary may still grant locks. Repeat the command {wait}, or, if none is \
-         running, after `redlockd nodes confirm-stopped {flag}{node}`"
+        "an old primary may still grant locks. Stop it, and check again that no holder is still \
+         working. Then repeat the command {wait}, or after \
+         `redlockd nodes confirm-stopped {flag}{node}`"
     )
 }
 

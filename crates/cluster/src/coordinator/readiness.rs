@@ -11,6 +11,7 @@ use super::token::designated_counter::{IssuedToken, TokenReceiver};
 use super::{Coordinator, FencingCounter, NoQuorum, NodeDiagnostic};
 use crate::node::Operation;
 use crate::node::link::NodeLink;
+use crate::node::reserved_keys::RECORD_KEY;
 
 /// The key that [`Coordinator::probe_writes`] sets. Nothing reads it.
 const WRITE_PROBE_KEY: &str = "redlockd:about:probe";
@@ -64,6 +65,12 @@ pub(super) fn configure_write_probes(
 }
 
 impl Coordinator {
+    /// Reads every node's membership record, which updates the membership view.
+    pub(crate) async fn probe_records(&self) {
+        let read = Operation::Replication { key: RECORD_KEY.into() };
+        join_all(self.links.iter().map(|link| ask(link, read.clone(), &*self.env))).await;
+    }
+
     /// Writes a key that expires after a second on every node. A node can vote and still reject
     /// writes, for example when it is out of memory.
     pub(crate) async fn probe_writes(&self) -> Result<(), NoQuorum> {

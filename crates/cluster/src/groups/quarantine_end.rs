@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use redlockd_engine::membership::{MembershipView, QuarantineEnd, ResumptionBlocker};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::quorum::node_incarnation::NodeSet;
 
 use super::NodeGroup;
-use crate::node::link::operation_queue::Reachability;
 use crate::node::membership::SharedMembershipState;
 
 /// How long to wait for nodes that can neither vote nor resume. One that is just reconnecting may
@@ -25,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub enum QuarantineEndError {
     /// Too few nodes can resume, so nothing was changed. Contains those that cannot.
     TooFewNodes(Vec<(NodeIndex, ResumptionBlocker)>),
-    /// An empty node would outvote these running nodes, so nothing was changed.
+    /// An empty node would resume without these nodes, so nothing was changed.
     Outvoted(Vec<(NodeIndex, ResumptionBlocker)>),
     /// No quorum voted in time. A resumption that has started can still finish.
     TimedOut,
@@ -38,6 +36,9 @@ impl NodeGroup {
     #[doc(hidden)]
     pub async fn end_quarantine(&self) -> Result<Vec<NodeIndex>, QuarantineEndError> {
         let Some(state) = &self.shards[0].membership else { return Ok(Vec::new()) };
+        // An idle proxy may not have noticed a loss that has just happened.
+        self.first().probe_records().await;
+
         let plan = self.plan_quarantine_end(state).await?;
         let nodes: Vec<NodeIndex> = plan.nodes().collect();
         if nodes.is_empty() {
@@ -67,11 +68,9 @@ impl NodeGroup {
         let env = self.first().env();
         let deadline = env.now() + RECONNECT_TIMEOUT;
         loop {
-            let loading = self.loading_nodes();
             let now = env.now();
-            let decision = state.update(|view| {
-                decide(view, loading, state.since_epoch(now), now >= deadline).transpose()
-            });
+            let decision = state
+                .update(|view| decide(view, state.since_epoch(now), now >= deadline).transpose());
 
             if let Some(decision) = decision {
                 return decision;
@@ -79,28 +78,16 @@ impl NodeGroup {
             env.sleep_until(now + POLL_INTERVAL).await;
         }
     }
-
-    fn loading_nodes(&self) -> NodeSet {
-        let mut loading = NodeSet::default();
-        for (node, server) in self.first().nodes().into_iter().enumerate() {
-            let is_refused = matches!(server.status.reach, Reachability::Unfit(_));
-            if is_refused && server.status.probe.is_some_and(|probe| probe.loading) {
-                loading = loading.with(node);
-            }
-        }
-        loading
-    }
 }
 
 /// Returns the plan to carry out, or `None` if the proxy should first wait for further nodes.
 fn decide(
     view: &MembershipView,
-    loading: NodeSet,
     now: Duration,
     is_wait_over: bool,
 ) -> Result<Option<QuarantineEnd>, QuarantineEndError> {
     let plan = view.plan_quarantine_end(now);
-    let mut blockers = view.resumption_blockers(loading, now);
+    let mut blockers = view.resumption_blockers(now);
 
     let is_needless = plan.as_ref().is_some_and(|plan| plan.nodes().len() == 0);
     if !is_needless && !blockers.is_empty() && !is_wait_over {

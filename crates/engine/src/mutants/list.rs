@@ -396,6 +396,8 @@ pub const ALL: &[(&str, &str)] = &[
      "`nodes end-quarantine` resumes so many empty nodes that they outvote a surviving one"),
     ("command-prefers-no-node",
      "`nodes end-quarantine` resumes an empty node instead of one that has kept its locks"),
+    ("command-passes-over-an-unreachable-node",
+     "`nodes end-quarantine` resumes an empty node while another node is cut off"),
     ("command-ignores-the-old-server",
      "`nodes end-quarantine` resumes a promoted replica while its old primary still grants locks"),
     ("command-covers-later-losses",

@@ -144,7 +144,7 @@ async fn the_command_waits_for_a_loading_node_that_empty_nodes_would_outvote() {
         operator.join().unwrap()
     });
     assert_eq!(refused.code, 1, "{}", refused.stderr);
-    assert_contains(&refused.stderr, &["nothing was changed", "n3: the server is loading"]);
+    assert_contains(&refused.stderr, &["nothing was changed", "n3: unreachable, unfit or loading"]);
 
     wait_for_quarantine(&proxy, 2).await;
     assert!(end_quarantine(&proxy).await.contains(&"n3".to_owned()));
@@ -153,7 +153,7 @@ async fn the_command_waits_for_a_loading_node_that_empty_nodes_would_outvote() {
 
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-async fn the_command_waits_for_a_node_with_a_stepped_clock_until_it_stops() {
+async fn the_command_waits_for_a_node_with_a_stepped_clock_until_it_is_replaced() {
     for count in [3, 5] {
         let (quorum, last) = (count / 2 + 1, count - 1);
         let clock = FakeWallClock::new();
@@ -178,6 +178,11 @@ async fn the_command_waits_for_a_node_with_a_stepped_clock_until_it_stops() {
         cluster.nodes[last].kill();
         let is_down = async || proxy.node(last).await.state() == proto::NodeState::Down;
         until("the stop", async || is_down().await.then_some(())).await;
+        assert_contains(&run(&proxy, &COMMAND).stderr, &["start an empty server"]);
+
+        clock.set_offset(0);
+        cluster.nodes[quorum..].iter_mut().for_each(Redis::restart_empty);
+        wait_for_quarantines(&proxy, quorum..count).await;
         assert_eq!(end_quarantine(&proxy).await.len(), quorum);
         proxy.wait_for_voting(quorum as u32).await;
     }
@@ -236,10 +241,43 @@ async fn nothing_changes_with_a_quorum_or_with_too_few_nodes() {
     assert_contains(&refused.stderr, &["nothing was changed", "n2", "n3", "unreachable"]);
 
     // The refused command must not take effect once it could.
-    cluster.nodes[1].restart_empty();
-    wait_for_quarantines(&proxy, 0..2).await;
+    cluster.nodes[1..].iter_mut().for_each(Redis::restart_empty);
+    wait_for_quarantines(&proxy, 0..3).await;
     end_quarantine(&proxy).await;
-    proxy.wait_for_voting(2).await;
+    proxy.wait_for_voting(3).await;
+}
+
+#[tokio::test]
+async fn only_nodes_that_have_kept_their_data_resume_beside_an_unreachable_one() {
+    let Deployment { mut cluster, proxy } =
+        Deployment::on(durable_nodes(3)).patient().named_nodes().start().await;
+    cluster.nodes[2].kill();
+    cluster.nodes[1].restart();
+    wait_for_quarantine(&proxy, 1).await;
+    assert_eq!(end_quarantine(&proxy).await, ["n2"]);
+
+    cluster.nodes[1].restart_empty();
+    wait_for_quarantine(&proxy, 1).await;
+    let refused = run(&proxy, &COMMAND);
+
+    assert_eq!(refused.code, 1, "{}", refused.stderr);
+    assert_contains(&refused.stderr, &["nothing was changed", "n3: unreachable"]);
+}
+
+#[tokio::test]
+async fn the_command_notices_a_flush_before_the_next_probe() {
+    let flags = ["--nodes-probe-interval", "5s"];
+    let Deployment { cluster, proxy } =
+        Deployment::nodes(1).patient().named_nodes().flags(&flags).start().await;
+
+    cluster.nodes[0].cli(&["FLUSHALL"]);
+
+    assert_eq!(end_quarantine(&proxy).await, ["n1"]);
+    granted(
+        &mut proxy.client().await,
+        proto::AcquireRequest { wait: seconds(30), ..request_for("a") },
+    )
+    .await;
 }
 
 #[tokio::test]

@@ -9,7 +9,6 @@ use crate::membership::phase::Phase;
 use crate::membership::{MembershipView, VoteStatus};
 use crate::nodes::membership_record::{FencingCounterKind, RecordedRecovery, RecoveryReason};
 use crate::quorum::NodeIndex;
-use crate::quorum::node_incarnation::NodeSet;
 
 /// The age that a recovery must have before its node resumes beside a counter server, in
 /// milliseconds. It lets the clock pass the last three token blocks, which may all be lost.
@@ -29,10 +28,8 @@ impl QuarantineEnd {
 /// The reason why a node without a vote cannot resume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ResumptionBlocker {
-    /// The proxy cannot reach the node.
+    /// The proxy has no usable connection to the node. Its server may be loading its data.
     Unreachable,
-    /// The node's server is loading its data from disk.
-    Loading,
     /// The node's old server may still grant locks. Contains the remaining delay, or `None` if it
     /// lasts until more nodes are reachable.
     OldServer(Option<Duration>),
@@ -82,28 +79,19 @@ impl MembershipView {
         Some(QuarantineEnd(recoveries.collect()))
     }
 
-    /// Returns the listed nodes that neither vote nor can resume. The servers of `loading` are
-    /// loading their data.
+    /// Returns the listed nodes that neither vote nor can resume.
     #[doc(hidden)]
-    pub fn resumption_blockers(
-        &self,
-        loading: NodeSet,
-        now: Duration,
-    ) -> Vec<(NodeIndex, ResumptionBlocker)> {
+    pub fn resumption_blockers(&self, now: Duration) -> Vec<(NodeIndex, ResumptionBlocker)> {
         let quorum = self.list_quorum();
         let votes = |node| self.voters_in(quorum).any(|voter| voter == node);
-        let blocker = |node| match self.resumable_recovery(node, now).err()? {
-            ResumptionBlocker::Unreachable if loading.has(node) => Some(ResumptionBlocker::Loading),
-            blocker => Some(blocker),
-        };
         self.members()
             .filter(|node| !votes(*node))
-            .filter_map(|node| Some((node, blocker(node)?)))
+            .filter_map(|node| Some((node, self.resumable_recovery(node, now).err()?)))
             .collect()
     }
 
-    /// Returns whether `plan` could grant a lock again that `node` stores, although that node is
-    /// running and can resume later.
+    /// Returns whether `plan` could lead to a second grant of a lock that some node still stores,
+    /// because `node` cannot resume yet.
     ///
     /// A quorum without an empty node stores every lock that a quorum has granted.
     #[doc(hidden)]
@@ -114,15 +102,14 @@ impl MembershipView {
         blocker: &ResumptionBlocker,
     ) -> bool {
         let lacks_locks = |node| self.is_empty(node) || self.nodes[node].recovery.was_empty();
-        let may_add_locks = match blocker {
-            ResumptionBlocker::Loading => true,
-            // Waiting does not help these nodes.
+        let may_return_with_data = match blocker {
+            // Such a node can return with locks, or with a vote that joins those of the empty nodes.
             ResumptionBlocker::Unreachable | ResumptionBlocker::Status(VoteStatus::Foreign(_)) => {
-                false
+                !mutant!("command-passes-over-an-unreachable-node")
             }
             ResumptionBlocker::OldServer(_) | ResumptionBlocker::Status(_) => !lacks_locks(node),
         };
-        may_add_locks && plan.nodes().any(lacks_locks)
+        may_return_with_data && plan.nodes().any(lacks_locks)
     }
 
     fn is_empty(&self, node: NodeIndex) -> bool {
