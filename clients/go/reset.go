@@ -24,10 +24,9 @@ func resetIfUnanswered(ctx context.Context) context.Context {
 		}
 	}
 	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GotConn: func(info httptrace.GotConnInfo) {
-			current.Store(tcpConnection(info.Conn))
-			setLinger(0)
-		},
+		GotConn: func(info httptrace.GotConnInfo) { current.Store(tcpConnection(info.Conn)) },
+		// The headers are still in the transport's buffer. A request that ends earlier needs no reset.
+		WroteHeaders:         func() { setLinger(0) },
 		GotFirstResponseByte: func() { setLinger(-1) },
 	})
 }
