@@ -79,8 +79,41 @@ impl ProxyRotation {
 
     /// Returns how long to wait for one proxy to respond. The timeout shrinks when a held lease is
     /// about to expire, which leaves time to try other proxies.
+    ///
+    /// The first attempt gets more, so that for `redlockd run` with the default TTL it outlasts a
+    /// load balancer's connect timeout of 500 ms. Otherwise nginx never learns of a dead proxy.
     pub(super) fn effective_timeout(&self, shortest_left: Option<Duration>) -> Duration {
-        let left = shortest_left.unwrap_or(Duration::MAX) / 4;
+        let divisor = if self.attempts <= 1 { 2 } else { 4 };
+        let left = shortest_left.unwrap_or(Duration::MAX) / divisor;
         self.open_timeout.min(left.max(MIN_OPEN_TIMEOUT))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn only_the_first_attempt_outlasts_the_connect_timeout_of_a_load_balancer() {
+        let connect_timeout = Duration::from_millis(500);
+        // The time that `redlockd run` has for a failover with the default TTL.
+        let left = Some(Duration::from_millis(1_600));
+        let mut rotation = ProxyRotation {
+            all: vec![Proxy::parse("balancer.invalid:50051", &Arc::default()).unwrap()],
+            last_tried: 0,
+            current: 0,
+            attempts: 0,
+            open_timeout: Duration::from_secs(2),
+            opened_at: BTreeMap::new(),
+        };
+
+        rotation.select_next(left, false);
+        assert!(rotation.effective_timeout(left) > connect_timeout);
+
+        // Behind a TCP address, only a new connection can reach another proxy, so many must fit.
+        rotation.select_next(left, false);
+        assert!(rotation.effective_timeout(left) < connect_timeout);
     }
 }
