@@ -92,6 +92,7 @@ macro_rules! clients {
                 reason_is_visible_to_other_clients
                 a_proxy_without_a_quorum_is_passed_over
                 a_long_wait_keeps_its_place
+                a_writer_blocks_later_readers_between_its_requests
                 an_acquire_that_a_gateway_resends_gets_the_lock
                 works_behind_nginx
                 works_behind_haproxy

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlockd::proto::AcquireRequest;
+use redlockd::proto::acquire_response::Outcome;
+use redlockd::proto::{AcquireRequest, LockMode};
 use serde_json::json;
 
 use super::balancer::{Balancer, BalancerKind};
@@ -69,7 +70,7 @@ pub async fn a_long_wait_keeps_its_place(program: Program) {
     fixture.driver.send(&lock_command(1, "a", json!({"wait": LONG_MS})));
     fixture.servers.wait_for_waiters(1).await;
 
-    // A client may start with a short request, to find a proxy that has a quorum.
+    // A client starts with a short request, to find a proxy that has a quorum.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let mut client = other.clone();
     let request = AcquireRequest { wait: millis(LONG_MS), ..request_for("a") };
@@ -83,6 +84,39 @@ pub async fn a_long_wait_keeps_its_place(program: Program) {
     let first = fixture.driver.expect_event(1, "held").await["token"].as_u64().unwrap();
     fixture.driver.release(1, "released").await;
     assert!(token(&later.await.unwrap()) > first, "the later waiter came first");
+    fixture.driver.end().await;
+}
+
+/// A reader holds a lock for longer than the first request of a waiting writer, which lasts 1.5 s.
+pub async fn a_writer_blocks_later_readers_between_its_requests(program: Program) {
+    let mut fixture = ScenarioFixture::start(program).await;
+    let mut other = fixture.servers.first.client().await;
+    let read = AcquireRequest { mode: LockMode::Shared.into(), ..setup_request("a") };
+
+    // On a busy machine, the first call of a JVM can take a whole TTL.
+    fixture.driver.lock(2, "warm-up", json!({"ttl": LONG_MS})).await;
+    fixture.driver.release(2, "released").await;
+
+    let earlier = granted(&mut other, read.clone()).await;
+    fixture.driver.send(&lock_command(1, "a", json!({"wait": LONG_MS})));
+    let waiters = || fixture.servers.metric_total("redlock_waiters");
+    until("the writer", || async { (waiters().await > 0.0).then_some(()) }).await;
+
+    // A reader can pass until the writer's first attempt has reached the nodes.
+    let probe = AcquireRequest { wait: None, ..read.clone() };
+    while let Outcome::Granted(passed) = acquire(&mut other, probe.clone()).await {
+        release(&mut other, &passed.lock_id).await;
+    }
+
+    let mut client = other.clone();
+    let later = tokio::spawn(async move { granted(&mut client, read).await });
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(!later.is_finished(), "a later reader has passed the writer");
+
+    release(&mut other, &earlier.lock_id).await;
+    let written = fixture.driver.expect_event(1, "held").await["token"].as_u64().unwrap();
+    fixture.driver.release(1, "released").await;
+    assert!(token(&later.await.unwrap()) > written);
     fixture.driver.end().await;
 }
 
