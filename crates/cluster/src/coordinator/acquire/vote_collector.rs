@@ -63,6 +63,8 @@ pub(crate) struct VoteCollector {
     pub(super) bucket: Option<u16>,
     caller_info: Arc<CallerInfo>,
     is_migrating: bool,
+    /// Whether the lock is one key of a multi-key request.
+    is_part: bool,
     passes_writers: bool,
     token_required: bool,
     coordinator: Arc<Coordinator>,
@@ -428,7 +430,10 @@ impl GrantedLocks for VoteCollector {
     }
 
     fn abandon(&self) {
-        self.coordinator.metrics.attempt(AttemptOutcome::Abandoned);
+        // A multi-key request drops its later keys whenever an earlier one is held.
+        if !self.is_part {
+            self.coordinator.metrics.attempt(AttemptOutcome::Abandoned);
+        }
         if operation_log::is_enabled() {
             let outcome = "undone: the grant was not delivered to its caller";
             operation_log::log_decision("acquire", self.name.as_str(), outcome);
@@ -606,6 +611,7 @@ pub(crate) fn prepare(
         bucket,
         caller_info: spec.caller.clone(),
         is_migrating: spec.is_migrating(),
+        is_part: spec.is_part,
         passes_writers: spec.passes_writers(),
         token_required: spec.token_required,
         coordinator: coordinator.clone(),
