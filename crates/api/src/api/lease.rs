@@ -80,7 +80,13 @@ impl Api {
                 &context.authorizer,
             );
 
-            let outcome = if lease.held { RequestOutcome::Renewed } else { RequestOutcome::Lost };
+            let outcome = if lease.held {
+                RequestOutcome::Renewed
+            } else if self.coordinator.is_released(&id) {
+                RequestOutcome::Released
+            } else {
+                RequestOutcome::Lost
+            };
             Ok((convert::renewed(lease), outcome))
         };
         self.serve(Rpc::Renew, LimitedResource::Requests, &context, pin!(work)).await

@@ -281,6 +281,7 @@ struct PendingAdoption {
 /// An unfinished lease renewal, with the data needed to process its result.
 struct PendingRenewal {
     lease: LeaseNumber,
+    id: LockId,
     pending: Option<(PendingRequest, RequestGuard)>,
     /// The client message from which the renewed lease's validity is measured.
     ///

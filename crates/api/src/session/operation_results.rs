@@ -193,7 +193,7 @@ impl Session {
     }
 
     fn on_renewed(&mut self, renewal: PendingRenewal, result: Result<LeaseStatus, NoQuorum>) {
-        let PendingRenewal { lease, pending, ack_basis, started, ttl, suspend_count } = renewal;
+        let PendingRenewal { lease, id, pending, ack_basis, started, ttl, suspend_count } = renewal;
         let since_epoch = self.sessions.since_epoch(started);
         let now = self.sessions.since_epoch(self.coordinator.now());
         let drift = self.coordinator.drift();
@@ -230,7 +230,11 @@ impl Session {
                     self.record_loss(&entry, reason);
                     self.report_not_held(lease, &status);
                 }
-                RequestOutcome::Lost
+                if self.coordinator.is_released(&id) {
+                    RequestOutcome::Released
+                } else {
+                    RequestOutcome::Lost
+                }
             }
             Err(no_quorum) => {
                 self.update_lease(lease, |entry| {

@@ -320,7 +320,7 @@ impl Session {
                 coordinator.renew(&id, ttl, ack_basis.1).await
             };
             CompletedOperation::Renewed(
-                PendingRenewal { lease, pending, ack_basis, started, ttl, suspend_count },
+                PendingRenewal { lease, id, pending, ack_basis, started, ttl, suspend_count },
                 result,
             )
         }));

@@ -28,6 +28,7 @@ use super::Coordinator;
 use super::caller_info::CallerInfo;
 use super::lease_cache::EndedLease;
 use super::lock_id::LockId;
+use super::started_releases::StartedReleases;
 use redlockd_engine::lease::identity::lease_id;
 
 /// The number of shards of the lock history. Each has its own mutex, so a query does not stall
@@ -142,11 +143,16 @@ impl HistoryShard {
         }
     }
 
-    /// Returns the event of the lease's grant, if the history has it.
-    fn grant_of(&self, name: &LockName, lease: &LockValue) -> Option<&LockActivity> {
+    /// Returns the lease's first event of one of these `kinds`, if the history has one.
+    fn find(
+        &self,
+        name: &LockName,
+        lease: &LockValue,
+        kinds: &[LockActivityKind],
+    ) -> Option<&LockActivity> {
         let past = self.notable.peek(name).or_else(|| self.routine.peek(name))?;
         past.events().find(|event| {
-            matches!(event.kind, LockActivityKind::Granted | LockActivityKind::HandedOver)
+            kinds.contains(&event.kind)
                 && matches!(&event.who, LockEventSubject::Lease(value) if value == lease)
         })
     }
@@ -160,11 +166,23 @@ impl HistoryShard {
 pub(super) struct LockHistory {
     began: Instant,
     shards: Vec<Mutex<HistoryShard>>,
+    started_releases: StartedReleases,
 }
 
 impl LockHistory {
     pub(super) fn new(began: Instant) -> Self {
-        Self { began, shards: std::iter::repeat_with(Mutex::default).take(SHARD_COUNT).collect() }
+        let shards = std::iter::repeat_with(Mutex::default).take(SHARD_COUNT).collect();
+        Self { began, shards, started_releases: StartedReleases::new() }
+    }
+
+    /// Records that the holder of the lease with this value has asked to release it.
+    pub(super) fn on_release_started(&self, lease: &LockValue) {
+        self.started_releases.insert(lease);
+    }
+
+    fn is_released(&self, name: &LockName, lease: &LockValue) -> bool {
+        self.started_releases.contains(lease)
+            || self.shard(name).find(name, lease, &[LockActivityKind::Released]).is_some()
     }
 
     fn moment(&self, at: Instant) -> CompactInstant {
@@ -229,7 +247,15 @@ pub struct HistoryQueryResult {
 }
 
 impl Coordinator {
-    /// Passes a lease event to `observer` and records it in the history at time `at`.
+    /// Returns whether this proxy is releasing the lease for its holder, or has recently done so.
+    ///
+    /// A renewal that does not find such a lease was overtaken by the release, and is not a loss.
+    pub(crate) fn is_released(&self, id: &LockId) -> bool {
+        id.requested_keys().any(|(name, value)| self.history.is_released(name, value))
+    }
+
+    /// Passes a lease event to `observer` and records it in the history at time `at`. Ignores the
+    /// loss of a lease that its holder has released.
     pub fn record_event(
         &self,
         id: &LockId,
@@ -237,6 +263,10 @@ impl Coordinator {
         at: Instant,
         observer: &dyn LeaseObserver,
     ) {
+        if matches!(lease_event, LeaseEvent::Lost(_)) && self.is_released(id) {
+            return;
+        }
+
         observer.sees(id, lease_event);
         if matches!(lease_event, LeaseEvent::Renewed) && id.mode == HoldMode::Shared {
             // A shared lock can have more holders than the history retains. Their renewals would
@@ -337,7 +367,8 @@ impl Coordinator {
     pub(crate) fn record_release_by_token(&self, name: &LockName, lease: &LockValue) {
         let now = self.env.now();
         let mut shard = self.history.shard(name);
-        let grant = shard.grant_of(name, lease);
+        let grant =
+            shard.find(name, lease, &[LockActivityKind::Granted, LockActivityKind::HandedOver]);
 
         let event = LockActivity {
             kind: LockActivityKind::Released,

@@ -54,6 +54,7 @@ mod release_notifications;
 mod replacement;
 pub mod revoke;
 mod rollout_detection;
+mod started_releases;
 pub mod token;
 mod vote_trace;
 mod wait_reports;

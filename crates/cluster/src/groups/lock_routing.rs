@@ -293,6 +293,12 @@ impl NodeGroupRouter {
             .record_event(id, event, at, observer);
     }
 
+    /// Returns whether this proxy is releasing the lease for its holder, or has recently done so.
+    #[doc(hidden)]
+    pub fn is_released(&self, id: &LockId) -> bool {
+        self.coordinator_for(&id.name).unwrap_or(self.default_coordinator()).is_released(id)
+    }
+
     /// Records a revocation in the history. `why` states who revoked the lease and why.
     pub fn record_revocation(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
         self.coordinator_for(name)

@@ -120,7 +120,7 @@ fn outcomes(rpc: Rpc) -> &'static [RequestOutcome] {
     match rpc {
         Rpc::Acquire => &[Granted, Contended, Deadlock],
         Rpc::Release => &[Released, NotHeld],
-        Rpc::Renew => &[Renewed, Lost],
+        Rpc::Renew => &[Renewed, Lost, Released],
         Rpc::Adopt => &[Granted, Lost],
         Rpc::Check => &[Held, NotHeld],
         Rpc::Get => &[Held, Free],

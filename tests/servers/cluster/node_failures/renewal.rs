@@ -137,3 +137,27 @@ async fn a_check_that_outlasts_the_remaining_time_does_not_deny_the_lease() {
     let status = client.clone().check(proto::CheckRequest { lock_id }).await.unwrap_err();
     assert_unavailable(&status, &["less time than the check took"]);
 }
+
+/// The history has only the releases that have been answered.
+#[tokio::test]
+async fn a_renewal_after_an_unanswered_release_is_no_loss() {
+    let (cluster, gates) = gated_cluster(1).await;
+    let proxy = proxy_behind(&cluster, &gates, &NO_TIMEOUTS).await;
+    let mut client = proxy.client().await;
+    let lock_id = granted(&mut client, long_lease_request("job")).await.lock_id;
+    proxy.idle().await;
+
+    gates[0].hold_replies_from_lock("job");
+    let deletion =
+        until("the deletion", || async { cluster.nodes[0].keys().is_empty().then_some(()) });
+    tokio::select! {
+        outcome = release(&mut client, &lock_id) => panic!("{outcome:?}"),
+        () = deletion => {}
+    }
+    proxy.wait_for_metric(r#"redlock_requests_total{rpc="Release",outcome="cancelled"}"#, 1).await;
+    gates[0].open();
+
+    let outcome = renew(&mut client, &lock_id, seconds(LONG_TTL_SECONDS)).await;
+    assert!(matches!(outcome, proto::renew_response::Outcome::Lost(_)), "{outcome:?}");
+    assert_eq!(proxy.metric_sum("redlock_leases_lost_total", "").await, 0.0);
+}

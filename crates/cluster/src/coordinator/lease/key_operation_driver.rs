@@ -161,6 +161,13 @@ impl KeyOperationDriver {
         } else if operation.ends_lease() {
             serving.renewals.mark_released(&id.value);
         }
+        if matches!(
+            operation,
+            LeaseOperation::Release(ReleasedBy::Holder | ReleasedBy::Session)
+                | LeaseOperation::MinimumHold(_)
+        ) {
+            serving.history.on_release_started(&id.value);
+        }
 
         let ends_exclusive_lease =
             operation.ends_lease() || matches!(operation, LeaseOperation::Downgrade(_));

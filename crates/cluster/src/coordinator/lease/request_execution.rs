@@ -358,8 +358,21 @@ impl RunningLeaseRequest {
         ))
     }
 
+    /// Returns whether this is a renewal or downgrade of a lease that its holder has released.
+    ///
+    /// An adoption does not count. Its client still needs the lease that a session's end released.
+    fn is_overtaken_by_release(&self) -> bool {
+        let is_adoption =
+            self.first.inspect(|machine| matches!(machine.operation(), LeaseOperation::Adopt(..)));
+        !is_adoption && self.keys().any(|key| key.serving.is_released(&key.id))
+    }
+
     fn on_lost(&self, loss: Loss) {
         self.uncache();
+        if self.is_overtaken_by_release() {
+            return;
+        }
+
         let metrics = &self.first.serving.metrics;
         metrics.renewal(RenewalOutcome::Lost);
         metrics.lease_lost(match loss {
