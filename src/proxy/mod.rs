@@ -346,7 +346,9 @@ async fn drain(
         api.drained().await;
     };
 
-    if tokio::time::timeout(timeout, work).await.is_err() {
+    // The timeout can also end the wait for idle connections, which interrupts nothing.
+    let is_late = tokio::time::timeout(timeout, work).await.is_err();
+    if is_late && api.drained().now_or_never().is_none() {
         warn!(
             drain_timeout = ?timeout,
             "graceful shutdown timed out with open sessions or requests; their leases stay valid, \
