@@ -1,13 +1,19 @@
 //! The `redlockd check` command, which runs the preflight checks and prints the report.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
+use futures::future::join;
 use redlockd_cli::output;
 
 use super::{USAGE, check_files, report_config_errors, runtime};
 use crate::commands::args::CheckArgs;
 use crate::commands::preflight::Report;
 use crate::config::ProxyConfig;
+use crate::proxy::certificate_expiry;
+
+/// The time allowed for reading a Redis server's certificate.
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Validates the configuration, inspects the Redis servers directly and prints the findings.
 pub fn run(args: &CheckArgs) -> ExitCode {
@@ -23,7 +29,14 @@ pub fn run(args: &CheckArgs) -> ExitCode {
     }
 
     let runtime = runtime(1);
-    match runtime.block_on(Report::inspect(&config)) {
+    let expiry_warnings = certificate_expiry::node_warnings(&config, CERTIFICATE_TIMEOUT);
+    let (report, expiry_warnings) =
+        runtime.block_on(join(Report::inspect(&config), expiry_warnings));
+    for warning in expiry_warnings {
+        output::note(warning);
+    }
+
+    match report {
         Ok(mut report) => {
             runtime.block_on(report.add_working_flags(&config, &layers));
             if let Err(error) = report.print(args.output) {

@@ -44,6 +44,7 @@ use redlockd_server::status_page::StatusPages;
 use redlockd_server::transport::{ConnectionAcceptor, UnixSocketListener};
 
 mod address_reload;
+pub(crate) mod certificate_expiry;
 mod node_groups;
 #[doc(hidden)]
 pub mod reload;

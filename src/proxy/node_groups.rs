@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use super::StartError;
+use super::{StartError, certificate_expiry};
 use crate::config::settings::{CLUSTER_ID, FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::{Config, ProxyConfig};
 
@@ -157,6 +157,9 @@ fn start_shard(
         &nodes.key_prefix,
     );
     tasks.push(recovery.run());
+    if is_first && let Some(tls) = tls {
+        tasks.extend(certificate_expiry::monitors(config, tls, &metrics));
+    }
 
     let settings = coordinator_settings(config);
     let previous = previous.map(|previous| &*previous.coordinator);

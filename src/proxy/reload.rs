@@ -2,10 +2,9 @@
 //! file and the audit log.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use redlockd_cluster::groups::NodeGroupRouter;
-use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::tls::server::ServerTls;
 use redlockd_engine::membership::preflight::PLAINTEXT_TOKENS;
 use serde_json::json;
@@ -71,26 +70,10 @@ fn access(
     Ok(Some(Arc::new(file)))
 }
 
-/// How long before a certificate expires the proxy starts to warn about it.
-const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
-
-/// Returns a warning if the certificate chain has expired or expires within 30 days.
+/// Returns a warning if the certificate chain has expired, or is in the last fifth of its lifetime
+/// and expires within 30 days.
 pub fn certificate_expiry_warning(tls: &ServerTls) -> Option<String> {
-    let expiry = tls.expiry()?;
-    let now = SystemEnv.wall_clock().duration_since(UNIX_EPOCH).ok()?;
-    let left = expiry.checked_sub(now);
-
-    match left.map(|left| left.as_secs() / 24 / 3_600) {
-        None => Some(
-            "tls.cert_file: the certificate or one in its chain has expired, so clients will \
-             reject it; install a new one"
-                .to_owned(),
-        ),
-        Some(days) if days < EXPIRY_WARNING_PERIOD.as_secs() / 24 / 3_600 => {
-            Some(format!("tls.cert_file: the certificate expires in {days} days"))
-        }
-        Some(_) => None,
-    }
+    super::certificate_expiry::warning("tls.cert_file", tls.validity()?, "clients")
 }
 
 /// Queues an audit entry for an event of the proxy itself, such as a start or a reload.
@@ -117,8 +100,9 @@ pub async fn run_reloader(
     coordinator: Arc<NodeGroupRouter>,
 ) {
     while tls[0].is_some() || rules.needs_credentials() {
-        if let Some(expiry) = tls.iter().flatten().find_map(|tls| tls.expiry()) {
-            coordinator.metrics().certificate_expiry(expiry);
+        if let Some(period) = tls.iter().flatten().find_map(|tls| tls.validity()) {
+            coordinator.metrics().certificate_start(period.start);
+            coordinator.metrics().certificate_expiry(period.end);
         }
 
         // Both a notification and the timeout trigger a check.

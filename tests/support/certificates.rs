@@ -1,6 +1,8 @@
 //! Generates a throwaway CA and certificates signed by it, as PEM files.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
@@ -33,11 +35,21 @@ impl Certificates {
 
     /// Issues a certificate for `name` and writes it and its private key to the given paths.
     pub fn sign(&self, name: &str, cert: &Path, key: &Path) {
+        self.issue(&CertificateParams::new([name.to_owned()]).unwrap(), cert, key);
+    }
+
+    /// Issues a certificate for 127.0.0.1 that is valid during `period`, in Unix seconds.
+    pub fn sign_for_period(&self, period: Range<u64>, cert: &Path, key: &Path) {
+        let epoch = rcgen::date_time_ymd(1970, 1, 1);
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.not_before = epoch + Duration::from_secs(period.start);
+        params.not_after = epoch + Duration::from_secs(period.end);
+        self.issue(&params, cert, key);
+    }
+
+    fn issue(&self, params: &CertificateParams, cert: &Path, key: &Path) {
         let key_pair = KeyPair::generate().unwrap();
-        let signed = CertificateParams::new([name.to_owned()])
-            .unwrap()
-            .signed_by(&key_pair, &self.issuer)
-            .unwrap();
+        let signed = params.signed_by(&key_pair, &self.issuer).unwrap();
         std::fs::write(cert, signed.pem()).unwrap();
         std::fs::write(key, key_pair.serialize_pem()).unwrap();
     }

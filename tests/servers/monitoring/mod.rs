@@ -1,6 +1,8 @@
 //! Tests observability: metrics, health probes, logs, traces and the status page.
+mod certificates;
 mod dashboard;
 mod debug_log;
+mod false_alarms;
 mod finished_jobs;
 
 use std::collections::BTreeSet;

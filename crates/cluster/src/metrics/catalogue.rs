@@ -108,6 +108,25 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
          TLS.",
     ),
     (
+        "redlock_tls_certificate_start_seconds",
+        MetricKind::Gauge,
+        "Start of the validity of the certificate that expires first in the proxy's TLS chain, \
+         as Unix time in seconds. 0 without TLS.",
+    ),
+    (
+        "redlock_node_certificate_end_seconds",
+        MetricKind::Gauge,
+        "Earliest expiry in the certificate chain of a Redis server (`server`), or in the one \
+         that the proxy presents to it (`client`), as Unix time in seconds. 0 if there is none \
+         or it is not verified.",
+    ),
+    (
+        "redlock_node_certificate_start_seconds",
+        MetricKind::Gauge,
+        "Start of the validity of the certificate that expires first in that side's chain, as \
+         Unix time in seconds.",
+    ),
+    (
         "redlock_access_refusals_total",
         MetricKind::Counter,
         "Requests that the access control rules do not permit. Those labelled `enforced=\"false\"` \

@@ -199,6 +199,7 @@ pub struct Metrics {
     config_rejected: Gauge,
     audit_dropped: Counter,
     spans_dropped: Counter,
+    certificate_start: Gauge,
     certificate_expiry: Gauge,
     quorum_margin: Gauge,
     margins: Vec<(Arc<str>, Gauge)>,
@@ -274,6 +275,7 @@ impl Metrics {
             config_rejected: gauge!("redlock_file_rejected", "file" => "config"),
             audit_dropped: counter!("redlock_audit_dropped_total"),
             spans_dropped: counter!("redlock_spans_dropped_total"),
+            certificate_start: gauge!("redlock_tls_certificate_start_seconds"),
             certificate_expiry: gauge!("redlock_tls_certificate_end_seconds"),
             quorum_margin: gauge!("redlock_quorum_margin"),
             margins: gauge_per_group("redlock_group_quorum_margin", groups),
@@ -419,6 +421,13 @@ impl Metrics {
     /// Sets the expiry time of the proxy's TLS certificate. `at` is a Unix timestamp.
     pub fn certificate_expiry(&self, at: Duration) {
         self.certificate_expiry.set(at.as_secs_f64());
+    }
+
+    /// Sets the start of the validity of the certificate that expires first in the proxy's chain.
+    /// `at` is a Unix timestamp.
+    #[doc(hidden)]
+    pub fn certificate_start(&self, at: Duration) {
+        self.certificate_start.set(at.as_secs_f64());
     }
 
     /// Counts audit log entries that could not be written.

@@ -27,6 +27,30 @@ pub struct NodeMetrics {
     clock_offset: Gauge,
     clock_drift: Gauge,
     listening: Gauge,
+    client_certificate: ValidityGauges,
+    server_certificate: ValidityGauges,
+}
+
+/// The validity period of the certificate chain on one side of the connections to a server.
+#[derive(Clone)]
+struct ValidityGauges {
+    start: Gauge,
+    end: Gauge,
+}
+
+impl ValidityGauges {
+    fn new(address: &str, side: &'static str) -> Self {
+        let labels = node_labels_with(address, "side", side);
+        Self {
+            start: gauge!("redlock_node_certificate_start_seconds", labels.clone()),
+            end: gauge!("redlock_node_certificate_end_seconds", labels),
+        }
+    }
+
+    fn set(&self, start: Duration, end: Duration) {
+        self.start.set(start.as_secs_f64());
+        self.end.set(end.as_secs_f64());
+    }
 }
 
 /// The values of the `reason` label of `redlock_node_quarantined`.
@@ -100,6 +124,8 @@ impl NodeMetrics {
             clock_offset: gauge!("redlock_node_clock_offset_seconds", node_labels(address)),
             clock_drift: gauge!("redlock_node_clock_drift_ratio", node_labels(address)),
             listening: gauge!("redlock_node_listening", node_labels(address)),
+            client_certificate: ValidityGauges::new(address, "client"),
+            server_certificate: ValidityGauges::new(address, "server"),
         }
     }
 
@@ -185,6 +211,18 @@ impl NodeMetrics {
     /// notifications.
     pub fn set_subscribed(&self, subscribed: bool) {
         self.listening.set(f64::from(u8::from(subscribed)));
+    }
+
+    /// Sets the validity period of the chain that the proxy presents, as Unix timestamps.
+    #[doc(hidden)]
+    pub fn client_certificate(&self, start: Duration, end: Duration) {
+        self.client_certificate.set(start, end);
+    }
+
+    /// Sets the validity period of the server's chain, as Unix timestamps.
+    #[doc(hidden)]
+    pub fn server_certificate(&self, start: Duration, end: Duration) {
+        self.server_certificate.set(start, end);
     }
 
     /// Sets the gauge that shows whether the node is a spare that the group does not need.

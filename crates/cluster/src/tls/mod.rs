@@ -3,18 +3,19 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use redlock_types::tls_error;
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use webpki::{EndEntityCert, KeyUsage};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 pub mod nodes;
 pub mod server;
 pub(crate) mod unverified;
+#[doc(hidden)]
+pub mod validity;
+pub(crate) mod validity_recorder;
 
 /// An error in a certificate or key file, with the file's path.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,24 +55,6 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(file_error(file, "the file contains no PEM certificate")),
         Err(error) => Err(file_error(file, error)),
-    }
-}
-
-/// Returns the earliest expiry time in a certificate chain, as a Unix timestamp.
-fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Option<Duration> {
-    chain.iter().filter_map(expiry).min()
-}
-
-fn expiry(certificate: &CertificateDer<'_>) -> Option<Duration> {
-    let certificate = EndEntityCert::try_from(certificate).ok()?;
-    // webpki has no accessor for the expiry. Verifying at the maximum time fails with an error that
-    // contains it, because the validity period is checked first.
-    let far = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-    match certificate.verify_for_usage(&[], &[], &[], far, KeyUsage::server_auth(), None, None) {
-        Err(webpki::Error::CertExpired { not_after, .. }) => {
-            Some(Duration::from_secs(not_after.as_secs()))
-        }
-        _ => None,
     }
 }
 

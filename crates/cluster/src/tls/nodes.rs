@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use redlock_types::tls_error::{self, TlsOptionNames};
 use rustls::{ClientConfig, RootCertStore};
 
+use super::validity::ValidityPeriod;
 use super::{TlsError, add_ca_certificates, certificates, file_error, private_key};
 
 /// The paths of the PEM files for TLS connections to Redis.
@@ -26,7 +27,17 @@ pub struct TlsFiles {
 /// certificates can be rotated without a restart.
 pub struct NodeTls {
     files: TlsFiles,
-    loaded: Mutex<(FileStamps, ClientConfig)>,
+    loaded: Mutex<(FileStamps, LoadedFiles)>,
+}
+
+/// The contents of the [`TlsFiles`].
+#[derive(Clone)]
+pub(crate) struct LoadedFiles {
+    pub(super) config: ClientConfig,
+    /// The CA certificates that `config` trusts.
+    pub(super) roots: Arc<RootCertStore>,
+    /// The validity period of the client certificate's chain, if there is one.
+    pub(crate) client_validity: Option<ValidityPeriod>,
 }
 
 /// The modification time, size and inode of each file, used to detect changes.
@@ -39,16 +50,26 @@ impl NodeTls {
         Ok(Self { files: files.clone(), loaded: Mutex::new((stamps, files.read()?)) })
     }
 
+    /// Returns settings that always use `loaded`.
+    pub(crate) fn fixed(loaded: LoadedFiles) -> Self {
+        let files = TlsFiles::default();
+        Self { loaded: Mutex::new((files.stamps(), loaded)), files }
+    }
+
     /// Returns the TLS configuration for a new connection, reloading the certificate files if they
     /// have changed.
     ///
     /// If they are invalid (half written, for example), the previous configuration stays in use.
     pub fn config(&self) -> ClientConfig {
+        self.current().config
+    }
+
+    pub(crate) fn current(&self) -> LoadedFiles {
         let mut read = self.loaded.lock();
         let stamps = self.files.stamps();
         if read.0 != stamps {
             match self.files.read() {
-                Ok(config) => *read = (stamps, config),
+                Ok(loaded) => *read = (stamps, loaded),
                 Err(why) => {
                     tracing::warn!(%why, "cannot load the changed TLS files for Redis; using the previous certificates")
                 }
@@ -66,8 +87,8 @@ impl TlsFiles {
         })
     }
 
-    fn read(&self) -> Result<ClientConfig, TlsError> {
-        client_config(self.ca.as_deref(), self.cert.as_deref().zip(self.key.as_deref()))
+    fn read(&self) -> Result<LoadedFiles, TlsError> {
+        load(self.ca.as_deref(), self.cert.as_deref().zip(self.key.as_deref()))
     }
 }
 
@@ -94,24 +115,27 @@ pub(crate) fn describe_io_error(error: &std::io::Error) -> Arc<str> {
 
 /// Builds a client configuration that trusts `ca`, or the system's CAs if it is `None`. `identity`
 /// is the client certificate and its key.
-fn client_config(
-    ca: Option<&Path>,
-    identity: Option<(&Path, &Path)>,
-) -> Result<ClientConfig, TlsError> {
-    let provider = super::crypto_provider();
-    let builder = ClientConfig::builder_with_provider(provider)
+fn load(ca: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<LoadedFiles, TlsError> {
+    let roots = Arc::new(roots(ca)?);
+    let builder = ClientConfig::builder_with_provider(super::crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| file_error(Path::new("TLS"), error))?
-        .with_root_certificates(roots(ca)?);
+        .with_root_certificates(roots.clone());
 
-    match identity {
-        None => Ok(builder.with_no_client_auth()),
-        Some((cert, key)) => {
-            let chain = certificates(cert)?;
-            let key_der = private_key(key)?;
-            builder.with_client_auth_cert(chain, key_der).map_err(|error| file_error(cert, error))
-        }
-    }
+    let Some((cert, key)) = identity else {
+        return Ok(LoadedFiles {
+            config: builder.with_no_client_auth(),
+            roots,
+            client_validity: None,
+        });
+    };
+
+    let chain = certificates(cert)?;
+    let client_validity = ValidityPeriod::of_chain(&chain);
+    let config = builder
+        .with_client_auth_cert(chain, private_key(key)?)
+        .map_err(|error| file_error(cert, error))?;
+    Ok(LoadedFiles { config, roots, client_validity })
 }
 
 fn roots(ca: Option<&Path>) -> Result<RootCertStore, TlsError> {

@@ -14,9 +14,8 @@ use rustls::{RootCertStore, ServerConfig};
 use tracing::{info, warn};
 use webpki::EndEntityCert;
 
-use super::{
-    TlsError, add_ca_certificates, certificates, earliest_expiry, file_error, private_key,
-};
+use super::validity::ValidityPeriod;
+use super::{TlsError, add_ca_certificates, certificates, file_error, private_key};
 use crate::hash::sha256;
 
 /// The paths of the PEM files for the proxy's TLS listeners.
@@ -63,7 +62,7 @@ pub struct ServerTls {
 
 struct LoadedConfig {
     config: Arc<ServerConfig>,
-    expiry: Option<Duration>,
+    validity: Option<ValidityPeriod>,
     contents: FileHashes,
     /// The hashes of the files that last failed to load, and whether that failure has been logged.
     ///
@@ -75,8 +74,8 @@ impl ServerTls {
     /// Loads the certificate, key and client CA files.
     pub fn open(files: ServerTlsFiles, protocols: AlpnProtocols) -> Result<Self, TlsError> {
         let contents = files.contents();
-        let (config, expiry) = files.read(protocols)?;
-        let state = LoadedConfig { config, expiry, contents, invalid: None };
+        let (config, validity) = files.read(protocols)?;
+        let state = LoadedConfig { config, validity, contents, invalid: None };
         Ok(Self { files, protocols, state: Mutex::new(state) })
     }
 
@@ -91,7 +90,13 @@ impl ServerTls {
 
     /// Returns the earliest expiry time in the proxy's certificate chain, as a Unix timestamp.
     pub fn expiry(&self) -> Option<Duration> {
-        self.state().expiry
+        self.validity().map(|period| period.end)
+    }
+
+    /// Returns the validity period of the certificate that expires first in the proxy's chain.
+    #[doc(hidden)]
+    pub fn validity(&self) -> Option<ValidityPeriod> {
+        self.state().validity
     }
 
     /// Returns whether the last reload rejected the TLS files, so that the previous configuration
@@ -115,9 +120,9 @@ impl ServerTls {
         }
 
         match self.files.read(self.protocols) {
-            Ok((config, expiry)) => {
+            Ok((config, validity)) => {
                 info!(cert = %self.files.cert.display(), "reloaded the TLS certificates; new connections will use them");
-                *state = LoadedConfig { config, expiry, contents, invalid: None };
+                *state = LoadedConfig { config, validity, contents, invalid: None };
                 Some(Ok(()))
             }
             Err(why) => {
@@ -142,7 +147,7 @@ impl ServerTlsFiles {
     fn read(
         &self,
         protocols: AlpnProtocols,
-    ) -> Result<(Arc<ServerConfig>, Option<Duration>), TlsError> {
+    ) -> Result<(Arc<ServerConfig>, Option<ValidityPeriod>), TlsError> {
         let provider = super::crypto_provider();
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
@@ -165,7 +170,7 @@ impl ServerTlsFiles {
 
         let chain = certificates(&self.cert)?;
         let key = private_key(&self.key)?;
-        let expiry = earliest_expiry(&chain);
+        let validity = ValidityPeriod::of_chain(&chain);
         let mut config = builder.with_single_cert(chain, key).map_err(|error| {
             file_error(
                 &self.cert,
@@ -180,7 +185,7 @@ impl ServerTlsFiles {
             AlpnProtocols::Both => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
             AlpnProtocols::Http1 => vec![b"http/1.1".to_vec()],
         };
-        Ok((Arc::new(config), expiry))
+        Ok((Arc::new(config), validity))
     }
 }
 

@@ -3,6 +3,8 @@
 //! [`redis`] implements [`super::Node`], and [`socket`] implements [`super::Connection`].
 
 mod accepted_passwords;
+#[doc(hidden)]
+pub mod certificates;
 mod current_server;
 pub(super) mod discovered_primary;
 #[doc(hidden)]
