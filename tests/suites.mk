@@ -55,12 +55,13 @@ GENERATED_TEST = $(CARGO_TEST) --features redlock-proto/regenerate --test genera
 test-generated:
 	$(GENERATED_TEST)
 
-## test-alerts: Test the Prometheus alert rules
-test-alerts:
+## test-alerts: Test the Prometheus alert rules, also with Prometheus 3 if apt can install it
+test-alerts: $(PROMTOOL_3)
 	@tools/need promtool=prometheus
 	promtool check rules deploy/prometheus/alerts.yml
 	promtool check config deploy/prometheus/prometheus.yml
 	promtool test rules deploy/prometheus/alerts_test.yml
+	[ ! -x $(PROMTOOL_3) ] || $(PROMTOOL_3) test rules deploy/prometheus/alerts_test.yml
 
 ## test-tools: Test tools/need and the Makefile with stand-ins for other programs
 test-tools:

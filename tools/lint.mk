@@ -23,7 +23,7 @@ lint-lua:
 # tools/cross-check splits its lists into words on purpose.
 lint-shell:
 	@tools/need shellcheck=shellcheck
-	shellcheck .ci/run tools/need tools/run-{ignored,listed,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
+	shellcheck .ci/run tools/install-promtool-3 tools/need tools/run-{ignored,listed,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
 	shellcheck --exclude SC2046,SC2086 tools/cross-check
 
 ## deny: Check the dependencies' licences and sources, and the banned crates

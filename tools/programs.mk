@@ -33,6 +33,11 @@ $(REDIS_6_0):
 	tests/external/services/install-redis-6.0 target/servers/redis-6.0 || \
 	  echo "cannot install Redis 6.0, which needs apt and Debian's archive keys" >&2
 
+PROMTOOL_3 := target/promtool-3/usr/bin/promtool
+$(PROMTOOL_3):
+	tools/install-promtool-3 target/promtool-3 || \
+	  echo "cannot install promtool 3, which needs apt and Debian's archive keys" >&2
+
 # Installs the Python test dependencies, including a Redlock library and a generic gRPC client.
 $(VENV)/ready: tests/requirements.txt
 	@$(PYTHON) -c 'import ensurepip' 2> /dev/null || tools/need ensurepip=python3-venv

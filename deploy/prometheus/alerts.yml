@@ -2,7 +2,8 @@
 # in prometheus.yml. alerts_test.yml has a firing and a non-firing case for each.
 #
 # Some thresholds assume default proxy settings. If you change a setting, adjust its rules:
-#   nodes.timeout = 500ms       RedlockNodeSlow (le must be a bucket boundary)
+#   nodes.timeout = 500ms       RedlockNodeSlow (le must be a bucket boundary; match a whole
+#                               number as le=~'1(.0)?', because Prometheus 3 stores 1.0)
 #   nodes.drift_factor = 0.002  RedlockClockDrift (half the factor)
 #   limits.max_ttl = 5m         RedlockNodeQuarantined, RedlockNodeForeign (twice the TTL)
 #
@@ -41,32 +42,14 @@ groups:
             http://{{ $labels.instance }}/livez from the Prometheus host (metrics_listen binds to
             loopback by default).
 
-      # The first term finds an installation by the labels that no rollout changes, and allows for
-      # targets that gained one. It looks back an hour, because service discovery removes targets.
-      #
-      # Any other label may belong to an installation or to a single proxy. The second term therefore
-      # requires that no running proxy uses a Redis server that the stopped ones used in the last day.
+      # Four labels identify an installation. The rule looks back an hour, because service discovery
+      # removes targets, so silence it for an hour when you change one of them.
       - alert: RedlockNoProxy
         expr: >-
-          (group without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
+          group without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
           kubernetes_pod_name, controller_revision_hash, replica, rack, az)
           (max_over_time(up{job="redlockd"}[1h]))
-          unless on (cluster, namespace, env, app_kubernetes_io_instance)
-          (up{job="redlockd"} == 1
-          or ((group by (cluster, namespace) (up{job="redlockd"})
-          or group by (cluster, namespace, env) (up{job="redlockd"}))
-          unless on (cluster, namespace, env, app_kubernetes_io_instance) up{job="redlockd"})))
-
-          or (max without (instance, pod, pod_template_hash, host, hostname, zone, version, node,
-          kubernetes_pod_name, controller_revision_hash, replica, rack, az, exported_node)
-          (up{job="redlockd"}
-          or (label_replace(count_over_time(redlock_node_up[1d]), "node", "$1", "exported_node", "(.+)")
-          and on (job, cluster, namespace, env, app_kubernetes_io_instance, node)
-          label_replace(redlock_node_up, "node", "$1", "exported_node", "(.+)"))) == 0
-          and ignoring (instance, pod, pod_template_hash, host, hostname, zone, version, node,
-          kubernetes_pod_name, controller_revision_hash, replica, rack, az, exported_node)
-          count_over_time(redlock_node_up[1d]))
-
+          unless on (cluster, namespace, env, app_kubernetes_io_instance) up{job="redlockd"} == 1
           or on (job) absent(up{job="redlockd"})
         for: 1m
         labels:
@@ -93,9 +76,13 @@ groups:
             The proxy refuses to start if locks would be unsafe, and `redlockd check` reports the
             cause.
 
-      # The metric is 0 without TLS.
+      # A certificate is overdue in the last fifth of its lifetime, but for at most 14 days. The end
+      # is 0 without TLS, and proxies before 0.1.9 export no start.
       - alert: RedlockCertificateEnds
-        expr: (redlock_tls_certificate_end_seconds > 0) - time() < 14 * 86400
+        expr: >-
+          (redlock_tls_certificate_end_seconds > 0) - time() < 14 * 86400
+          unless redlock_tls_certificate_end_seconds - time()
+          >= (redlock_tls_certificate_end_seconds - redlock_tls_certificate_start_seconds) / 5
         for: 0m
         labels:
           severity: warning
@@ -105,6 +92,26 @@ groups:
             A certificate in the chain of {{ $labels.instance }} expires in
             {{ $value | humanizeDuration }}. Clients will then reject it. First step: replace
             tls.cert_file and tls.key_file. The proxy reloads them without a restart.
+
+      # The threshold matches that of RedlockCertificateEnds.
+      - alert: RedlockNodeCertificateEnds
+        expr: >-
+          (redlock_node_certificate_end_seconds > 0) - time()
+          < clamp_max((redlock_node_certificate_end_seconds - redlock_node_certificate_start_seconds) / 5,
+          14 * 86400)
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The {{ or $labels.exported_side $labels.side }} certificate between
+            {{ $labels.instance }} and Redis server {{ or $labels.exported_node $labels.node }}
+            expires soon
+          description: >-
+            A certificate in that chain expires in {{ $value | humanizeDuration }}. The next
+            connection to the server will then fail. First step: renew a server certificate on the
+            Redis server or its Sentinels, and a client certificate in nodes.tls_cert_file and
+            nodes.tls_key_file. The proxy reads both again within 5 minutes.
 
       - alert: RedlockFileRejected
         expr: redlock_file_rejected == 1
@@ -521,16 +528,19 @@ groups:
             cancelled. First step: compare redlock_hold_duration_seconds with the clients' wait
             timeouts. `redlockd get NAME` shows a lock's holder and number of waiters.
 
+      # The outcome `released` means that the holder's release overtook the renewal.
       - alert: RedlockRenewalsFailing
         expr: >-
           sum without (outcome, exported_outcome) (rate(redlock_requests_total{
-          outcome!~"renewed|invalid_argument",exported_outcome!~"renewed|invalid_argument"}[2m]))
+          outcome!~"renewed|released|invalid_argument",
+          exported_outcome!~"renewed|released|invalid_argument"}[2m]))
           / sum without (outcome, exported_outcome) (rate(redlock_requests_total[2m]))
           > 0.05
           and sum without (outcome, exported_outcome)
           (redlock_requests_total{rpc="Renew"} or redlock_requests_total{exported_rpc="Renew"})
           unless sum without (outcome, exported_outcome) (rate(redlock_requests_total{
-          outcome!~"renewed|invalid_argument",exported_outcome!~"renewed|invalid_argument"}[1m]))
+          outcome!~"renewed|released|invalid_argument",
+          exported_outcome!~"renewed|released|invalid_argument"}[1m]))
           / sum without (outcome, exported_outcome) (rate(redlock_requests_total[1m]))
           == 0
         for: 5m
@@ -545,9 +555,9 @@ groups:
             too late (renew every third of the TTL) or nodes have lost their keys. Other outcomes
             mean that the proxy is slow or overloaded.
 
-      # This includes renewals of leases that were released or expired long ago. It excludes leases
-      # that were adopted, reached max_hold, were revoked, or whose client disconnected or lost its
-      # permission.
+      # This includes renewals of leases that expired, or were released at another proxy. It excludes
+      # leases that were adopted, reached max_hold, were revoked, or whose client disconnected or lost
+      # its permission.
       - alert: RedlockLeasesLost
         expr: >-
           increase(redlock_leases_lost_total{reason!~"adopted|max_hold|no_keep_alive|not_allowed|revoked",

@@ -1,5 +1,6 @@
 # A firing and a non-firing case for every rule in alerts.yml. Run them with `make test-alerts`.
 # Each series has one sample per minute: '0+6x15' rises from 0 to 90 in steps of 6.
+# A range excludes its first instant since Prometheus 3, so no case may depend on that sample.
 # `make test-operations` repeats every case with more target labels, and beside other installations.
 
 rule_files:
@@ -98,70 +99,50 @@ tests:
               severity: critical
             exp_annotations: *no_proxy
 
-  - name: "RedlockNoProxy: ignores a rollout that changes or adds target labels"
+  - name: "RedlockNoProxy: ignores a rollout that changes other target labels"
     interval: 1m
     input_series:
       - series: 'up{job="redlockd",instance="p1:9464",revision="1"}'
         values: '1x2 stale'
-      - series: 'up{job="redlockd",instance="p2:9464",revision="2",app_kubernetes_io_instance="locks"}'
+      - series: 'up{job="redlockd",instance="p2:9464",revision="2",team="locks"}'
         values: '_x2 1x8'
     alert_rule_test:
       - { eval_time: 8m, alertname: RedlockNoProxy, exp_alerts: [] }
 
-  # The rules know neither pod_ip nor tenant. p2 stops for over an hour, and p3 never starts.
   - name: "RedlockNoProxy: ignores stopped proxies with an unknown label of their own"
     interval: 1m
     input_series:
       - series: 'up{job="redlockd",instance="p1:9464",pod_ip="1"}'
-        values: '1x70'
-      - series: 'redlock_node_up{job="redlockd",instance="p1:9464",pod_ip="1",node="r1:6379"}'
-        values: '1x70'
+        values: '1x5'
       - series: 'up{job="redlockd",instance="p2:9464",pod_ip="2"}'
-        values: '1x2 0x67'
-      - series: 'redlock_node_up{job="redlockd",instance="p2:9464",pod_ip="2",node="r1:6379"}'
-        values: '1x2 stale'
-      - series: 'redlock_node_up{job="redlockd",instance="p2:9464",pod_ip="2",node="replaced:6379"}'
-        values: '1x2 stale'
-      - series: 'up{job="redlockd",instance="p3:9464",pod_ip="3"}'
-        values: '0x70'
+        values: '1x2 0x2'
     alert_rule_test:
       - { eval_time: 5m, alertname: RedlockNoProxy, exp_alerts: [] }
-      - { eval_time: 68m, alertname: RedlockNoProxy, exp_alerts: [] }
 
-  - name: "RedlockNoProxy: distinguishes installations with an unknown label by their Redis servers"
+  - name: "RedlockNoProxy: fires after a proxy has moved to another machine"
     interval: 1m
     input_series:
-      - series: 'up{job="redlockd",instance="p1:9464",tenant="a"}'
-        values: '1x70'
-      - series: 'redlock_node_up{job="redlockd",instance="p1:9464",tenant="a",node="r1:6379"}'
-        values: '1x70'
-      - series: 'up{job="redlockd",instance="p2:9464",tenant="b"}'
-        values: '1x2 0x67'
-      - series: 'redlock_node_up{job="redlockd",instance="p2:9464",tenant="b",node="r2:6379"}'
+      - series: 'up{job="redlockd",instance="p1:9464",az="a"}'
         values: '1x2 stale'
+      - series: 'up{job="redlockd",instance="p1:9464",az="b"}'
+        values: '_x3 1x2 0x2'
     alert_rule_test:
-      - { eval_time: 3m, alertname: RedlockNoProxy, exp_alerts: [] }
-      - eval_time: 4m
+      - { eval_time: 5m, alertname: RedlockNoProxy, exp_alerts: [] }
+      - eval_time: 7m
         alertname: RedlockNoProxy
-        exp_alerts: &tenant_without_proxy
+        exp_alerts:
           - exp_labels:
               job: redlockd
-              tenant: b
               severity: critical
             exp_annotations: *no_proxy
-      - { eval_time: 68m, alertname: RedlockNoProxy, exp_alerts: *tenant_without_proxy }
 
-  - name: "RedlockNoProxy: distinguishes installations with equal Redis addresses by a known label"
+  - name: "RedlockNoProxy: distinguishes installations by a documented label"
     interval: 1m
     input_series:
       - series: 'up{job="redlockd",instance="p1:9464",env="staging"}'
         values: '1x5'
-      - series: 'redlock_node_up{job="redlockd",instance="p1:9464",env="staging",node="redis:6379"}'
-        values: '1x5'
       - series: 'up{job="redlockd",instance="p2:9464"}'
         values: '1x2 0x2'
-      - series: 'redlock_node_up{job="redlockd",instance="p2:9464",node="redis:6379"}'
-        values: '1x2 stale'
     alert_rule_test:
       - eval_time: 4m
         alertname: RedlockNoProxy
@@ -243,6 +224,29 @@ tests:
                 them without a restart.
       - { eval_time: 3m, alertname: RedlockCertificateEnds, exp_alerts: [] }
 
+  - name: "RedlockCertificateEnds: fires only in the last fifth of a short lifetime"
+    interval: 1m
+    input_series:
+      - series: 'redlock_tls_certificate_start_seconds{job="redlockd",instance="p1:9464"}'
+        values: '0x9'
+      - series: 'redlock_tls_certificate_end_seconds{job="redlockd",instance="p1:9464"}'
+        values: '600x9'
+    alert_rule_test:
+      - { eval_time: 8m, alertname: RedlockCertificateEnds, exp_alerts: [] }
+      - eval_time: 9m
+        alertname: RedlockCertificateEnds
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              instance: p1:9464
+              severity: warning
+            exp_annotations:
+              summary: The TLS certificate of proxy p1:9464 expires soon
+              description: >-
+                A certificate in the chain of p1:9464 expires in 1m 0s. Clients will then reject it.
+                First step: replace tls.cert_file and tls.key_file. The proxy reloads them without a
+                restart.
+
   - name: "RedlockCertificateEnds: ignores a proxy without TLS"
     interval: 1m
     input_series:
@@ -250,6 +254,62 @@ tests:
         values: '0x24'
     alert_rule_test:
       - { eval_time: 2m, alertname: RedlockCertificateEnds, exp_alerts: [] }
+
+  - name: "RedlockNodeCertificateEnds: fires within 14 days of expiry, and ignores an unused side"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_certificate_start_seconds{job="redlockd",instance="p1:9464",node="r1:6379",side="server"}'
+        values: '-30000000x2'
+      - series: 'redlock_node_certificate_end_seconds{job="redlockd",instance="p1:9464",node="r1:6379",side="server"}'
+        values: '1209660x2'
+      - series: 'redlock_node_certificate_start_seconds{job="redlockd",instance="p1:9464",node="r1:6379",side="client"}'
+        values: '0x2'
+      - series: 'redlock_node_certificate_end_seconds{job="redlockd",instance="p1:9464",node="r1:6379",side="client"}'
+        values: '0x2'
+    alert_rule_test:
+      - { eval_time: 1m, alertname: RedlockNodeCertificateEnds, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: RedlockNodeCertificateEnds
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              instance: p1:9464
+              node: r1:6379
+              side: server
+              severity: warning
+            exp_annotations:
+              summary: The server certificate between p1:9464 and Redis server r1:6379 expires soon
+              description: >-
+                A certificate in that chain expires in 13d 23h 59m 0s. The next connection to the
+                server will then fail. First step: renew a server certificate on the Redis server or
+                its Sentinels, and a client certificate in nodes.tls_cert_file and
+                nodes.tls_key_file. The proxy reads both again within 5 minutes.
+
+  - name: "RedlockNodeCertificateEnds: fires only in the last fifth of a short lifetime"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_certificate_start_seconds{job="redlockd",instance="p1:9464",node="r1:6379",side="client"}'
+        values: '0x9'
+      - series: 'redlock_node_certificate_end_seconds{job="redlockd",instance="p1:9464",node="r1:6379",side="client"}'
+        values: '600x9'
+    alert_rule_test:
+      - { eval_time: 8m, alertname: RedlockNodeCertificateEnds, exp_alerts: [] }
+      - eval_time: 9m
+        alertname: RedlockNodeCertificateEnds
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              instance: p1:9464
+              node: r1:6379
+              side: client
+              severity: warning
+            exp_annotations:
+              summary: The client certificate between p1:9464 and Redis server r1:6379 expires soon
+              description: >-
+                A certificate in that chain expires in 1m 0s. The next connection to the
+                server will then fail. First step: renew a server certificate on the Redis server or
+                its Sentinels, and a client certificate in nodes.tls_cert_file and
+                nodes.tls_key_file. The proxy reads both again within 5 minutes.
 
   - name: "RedlockFileRejected: fires after 5 minutes and resolves when the file is fixed"
     interval: 1m
@@ -1333,6 +1393,14 @@ tests:
                 find the outage in the proxy's log. A longer TTL outlasts a longer outage.
       - { eval_time: 17m, alertname: RedlockRenewalsWithoutQuorum, exp_alerts: [] }
 
+  - name: "RedlockRenewalsFailing: ignores renewals that a release has overtaken"
+    interval: 1m
+    input_series:
+      - series: 'redlock_requests_total{job="redlockd",instance="p1:9464",rpc="Renew",outcome="released"}'
+        values: '0+6x10'
+    alert_rule_test:
+      - { eval_time: 10m, alertname: RedlockRenewalsFailing, exp_alerts: [] }
+
   - name: "RedlockLeasesLost: fires for 10 minutes after one lost lease"
     interval: 1m
     input_series:
@@ -1358,7 +1426,7 @@ tests:
                 step: for not_held_by_quorum, check for renewals after the TTL, node restarts and
                 deleted keys. For no_quorum, check the nodes. For too_late, see RedlockNodeSlow or
                 raise the TTL.
-      - eval_time: 15m
+      - eval_time: 14m
         alertname: RedlockLeasesLost
         exp_alerts:
           - exp_labels:

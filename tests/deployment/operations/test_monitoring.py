@@ -18,7 +18,7 @@ from harness import (
 )
 
 from .manifests import Document
-from .monitoring import COUNTER, expect, query_of, repeat, run_rule_tests, series, tile_query, tiles
+from .monitoring import COUNTER, expect, panels, query_of, repeat, run_rule_tests, series, tile_query, tiles
 
 
 def tile_problems() -> list[str]:
@@ -115,6 +115,20 @@ class NoProxy(Replay):
         inputs = [series("redlock_group_quorum_margin", "1x79 stale"), series("redlock_group_nodes", "3x79 stale")]
         never_had_a_value = f"absent_over_time(({quorum})[1m:15s])"
         self.assert_no_results([quorum, never_had_a_value], inputs, "15s")
+
+
+class Legends(SandboxTest):
+    def test_a_graph_with_many_lines_hides_those_that_are_always_zero(self) -> None:
+        """A legend with two labels has a line for each combination."""
+        crowded = [
+            panel
+            for panel in panels()
+            if any(target["legendFormat"].count("{{") > 1 for target in panel.get("targets", []))
+        ]
+        self.assertTrue(crowded)
+        for panel in crowded:
+            matchers = [override["matcher"]["options"] for override in panel["fieldConfig"]["overrides"]]
+            self.assertIn({"reducer": "allIsZero", "op": "gte", "value": 0}, matchers, panel["title"])
 
 
 class FirstTile(Replay):

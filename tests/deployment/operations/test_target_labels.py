@@ -45,6 +45,8 @@ def add_target_labels(labels: Labels, names: Iterable[str], value: str = "produc
     for name in names:
         if name in PROXY_LABELS and "instance" not in labels:
             continue
+        if name in labels and name not in OWN_LABELS:
+            continue
         if name in labels:
             result[f"exported_{name}"] = labels[name]
         result[name] = f"{name}-of-{labels['instance']}" if name in PROXY_LABELS else value
