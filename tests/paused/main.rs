@@ -7,6 +7,7 @@ mod fake_redis;
 mod coordinator;
 mod link;
 
+use std::sync::LazyLock;
 use std::time::SystemTime;
 
 use futures::future::BoxFuture;
@@ -26,7 +27,12 @@ impl Env for PausedEnv {
     }
 
     fn wall_clock(&self) -> SystemTime {
-        SystemEnv.wall_clock()
+        static ORIGIN: LazyLock<(SystemTime, Instant)> =
+            LazyLock::new(|| (SystemEnv.wall_clock(), Instant::now()));
+
+        // Each test has its own paused clock, which may be ahead of the origin or behind it.
+        let (wall_clock, instant) = *ORIGIN;
+        wall_clock + instant.elapsed() - instant.saturating_duration_since(Instant::now())
     }
 
     fn random(&self) -> u64 {

@@ -22,6 +22,12 @@ const WAIT: Duration = Duration::from_secs(10);
 /// The grants per turn: one more than the simulation's handover limit.
 const TURN: u32 = 5;
 
+/// The hold time of a job that is not slow, so that a proxy uses its whole turn.
+const QUICK_JOB: Duration = Duration::from_millis(45);
+
+/// The hold time of a job that is slow, even for a semaphore.
+const SLOW_JOB: Duration = Duration::from_secs(2);
+
 pub fn scenarios() -> Vec<ScriptedScenario> {
     let scenario = |name, nodes, proxies, script| ScriptedScenario {
         name,
@@ -48,10 +54,16 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         }),
         scenario("waiter for another name", 1, 2, |stage| boxed(waiter_for_another_name(stage))),
         scenario("hung requester", 1, 2, |stage| boxed(hung_requester(stage))),
+        scenario("slow worker", 3, 2, |stage| boxed(slow_workers(stage, LOCK, 1, 1))),
+        scenario("slow workers", 3, 2, |stage| boxed(slow_workers(stage, LOCK, 1, 3))),
+        scenario("slow workers on a path", 3, 2, |stage| {
+            boxed(slow_workers(stage, "//orders/42", 1, 2))
+        }),
+        scenario("slow workers on slots", 3, 2, |stage| boxed(slow_workers(stage, LOCK, 2, 4))),
     ]
 }
 
-/// Workers that take one lock for 50 ms, again and again, until they are dropped.
+/// Workers that take one lock for the time `job`, again and again, until they are dropped.
 struct Workers {
     grants: Arc<AtomicU32>,
     tasks: JoinSet<()>,
@@ -59,7 +71,7 @@ struct Workers {
 
 impl Workers {
     /// Starts `count` workers at every proxy but the first.
-    fn start(stage: &ScenarioDriver, name: &str, slots: u32, count: usize) -> Self {
+    fn start(stage: &ScenarioDriver, name: &str, slots: u32, count: usize, job: Duration) -> Self {
         let mut workers = Self { grants: Arc::default(), tasks: JoinSet::new() };
         for proxy in 1..stage.world.size.proxies {
             for number in 0..count {
@@ -72,7 +84,7 @@ impl Workers {
                         client.acquire(proxy, &request, WAIT, None).await
                     {
                         grants.fetch_add(1, Ordering::Relaxed);
-                        client.world.shared.sleep(Duration::from_millis(50)).await;
+                        client.world.shared.sleep(job).await;
                         client.release(&held).await;
                     }
                 });
@@ -101,7 +113,7 @@ async fn wait_for(stage: &ScenarioDriver, name: &str, slots: u32, mode: HoldMode
 /// Requires that a waiter 80 ms away gets the lock within three turns of each busy proxy and slot.
 async fn distant_waiter(stage: ScenarioDriver, name: &str, slots: u32, count: usize) {
     stage.world.shared.state().routes[0].fill(NetworkRoute::fixed(Duration::from_millis(40)));
-    let workers = Workers::start(&stage, name, slots, count);
+    let workers = Workers::start(&stage, name, slots, count, QUICK_JOB);
     let busy_proxies = stage.world.size.proxies as u32 - 1;
     // The first wait also opens the subscription, which takes as long as two turns.
     let limit = TURN * slots * (2 + 3 * busy_proxies);
@@ -116,20 +128,32 @@ async fn distant_waiter(stage: ScenarioDriver, name: &str, slots: u32, count: us
     }
 }
 
+/// Requires that a waiter 80 ms away is served right after the workers that were already waiting.
+async fn slow_workers(stage: ScenarioDriver, name: &str, slots: u32, count: usize) {
+    stage.world.shared.state().routes[0].fill(NetworkRoute::fixed(Duration::from_millis(40)));
+    let workers = Workers::start(&stage, name, slots, count, SLOW_JOB);
+    stage.wait(500).await;
+
+    let passed = workers.grants_during(wait_for(&stage, name, slots, HoldMode::Exclusive)).await;
+    // The count includes the grants that follow Bob's own, before his release has returned.
+    let ahead = count as u32 - slots;
+    stage.require(&format!("a grant before {passed} others"), passed <= ahead + slots);
+}
+
 async fn waiter_for_another_name(stage: ScenarioDriver) {
     let channel = channel_number("lock:", LOCK);
     let mut names = (0..10_000).map(|number| format!("other/{number}"));
     let other = names.find(|name| channel_number("lock:", name) == channel).unwrap();
     stage.hold(1, &stage.request("alice", &other, LONG_TTL_MS)).await;
 
-    let workers = Workers::start(&stage, LOCK, 1, 2);
+    let workers = Workers::start(&stage, LOCK, 1, 2, QUICK_JOB);
     let alone = workers.grants_during(stage.world.shared.sleep(WAIT)).await;
     let beside = workers.grants_during(wait_for(&stage, &other, 1, HoldMode::Exclusive)).await;
     stage.require(&format!("{beside} grants of {alone}"), beside * 100 >= alone * 95);
 }
 
 async fn hung_requester(stage: ScenarioDriver) {
-    let workers = Workers::start(&stage, LOCK, 1, 2);
+    let workers = Workers::start(&stage, LOCK, 1, 2, QUICK_JOB);
     stage.wait(20).await;
 
     let hang = async {

@@ -463,7 +463,8 @@ settings! {
         default: "16",
         shape: ConfigValueKind::Number,
         help: "How many times in a row a released lock may pass directly to the next waiter at \
-               this proxy before waiters at other proxies get a turn, 0 to 10000",
+               this proxy before waiters at other proxies get a turn, 0 to 10000. After a job of \
+               50 ms or more, an older waiter goes first anyway",
     }
 
     OTLP_ENDPOINT: Option<String> {

@@ -13,6 +13,7 @@ mod overload;
 mod recovery;
 mod released_api;
 mod sessions;
+mod slow_jobs;
 mod split_votes;
 mod split_waits;
 mod subscriptions;
@@ -62,6 +63,8 @@ struct FakeNodeState {
     asked_for_tokens_at: Vec<Instant>,
     /// The number of acquire operations received.
     sets: usize,
+    /// The number of reads of notes, such as turn requests.
+    note_reads: usize,
     /// The number of scan pages requested.
     scans: usize,
     /// The kinds of the operations received, in order.
@@ -86,6 +89,7 @@ impl FakeNode {
             delay: Duration::ZERO,
             asked_for_tokens_at: Vec::new(),
             sets: 0,
+            note_reads: 0,
             scans: 0,
             operations: Vec::new(),
             listeners: 0,
@@ -223,6 +227,8 @@ impl Connection for FakeConnection {
                 };
                 state.scans += batch.iter().filter(|op| is_scan(op)).count();
                 state.operations.extend(batch.iter().map(|op| discriminant(*op)));
+                state.note_reads +=
+                    batch.iter().filter(|op| matches!(op, Operation::ReadNotes { .. })).count();
                 state.sets +=
                     batch.iter().filter(|op| matches!(op, Operation::Acquire { .. })).count();
                 (state.server.call(NODES_NOW, &self.planner, batch, course), state.delay)
@@ -986,10 +992,10 @@ async fn a_lock_handed_to_a_cancelled_waiter_goes_to_the_next() {
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
 }
 
-/// At the handover limit, a queue pauses if another proxy has waiters. Otherwise it continues
-/// immediately.
+/// At the handover limit, a queue reads the turn requests if another proxy may have waiters. It
+/// continues immediately if there are none.
 #[tokio::test(start_paused = true)]
-async fn a_queue_yields_to_other_proxies_at_the_handover_limit() {
+async fn a_queue_reads_the_turn_requests_at_the_handover_limit() {
     let channel = PubSubChannel::Wake(channel_number("lock:", waiting().name.as_str()));
     let everywhere = |world: &TestCluster, change: &dyn Fn(&mut Server)| {
         world.nodes.iter().for_each(|node| node.with(|state| change(&mut state.server)));
@@ -997,7 +1003,7 @@ async fn a_queue_yields_to_other_proxies_at_the_handover_limit() {
     let notified = world(3).await;
     everywhere(&notified, &|server| server.subscribe(1, &[channel, PubSubChannel::Waiters]));
     check_forty_grants(&notified, true).await;
-    // The queue also pauses if the nodes are not allowed to publish wake-ups.
+    // The queue also reads them if the nodes are not allowed to publish wake-ups.
     let mute = world(3).await;
     everywhere(&mute, &|server| {
         server.subscribe(1, &[channel, PubSubChannel::Waiters]);
@@ -1035,16 +1041,18 @@ async fn check_forty_grants(world: &TestCluster, others_wait: bool) {
     let mut released = 0;
     for turn in 1..=40 {
         let start = Instant::now();
+        let (sets, reads) = world.nodes[0].with(|state| (state.sets, state.note_reads));
         world.coordinator.release(&held).await.unwrap();
-        let free = (0..3).all(|node| world.nodes[node].is_empty());
         let grant = next_grant(&queue, turn).await;
-        let paused = start.elapsed() >= Duration::from_millis(9);
-        assert_eq!(paused, free && others_wait, "{:?}", start.elapsed());
+        let free = world.nodes[0].with(|state| state.sets > sets);
+        let has_read = world.nodes[0].with(|state| state.note_reads > reads);
+        assert_eq!(has_read, free && others_wait, "grant {turn}");
+        assert!(ms_since(start) < 9, "{:?}", start.elapsed());
 
         held = grant.lock_id();
         grant.delivered();
-        // Give the next waiter time to make an unsuccessful attempt.
-        sleep(Duration::from_millis(50)).await;
+        // Give the next waiter time to make an unsuccessful attempt, in a job that is not slow.
+        sleep(Duration::from_millis(20)).await;
         released += u32::from(free);
     }
 

@@ -8,11 +8,11 @@ use super::*;
 /// The shortest interval between two polls of a subscribed waiter.
 const POLL_MS: u128 = 250;
 
-async fn listening_world() -> TestCluster {
+pub(super) async fn listening_world() -> TestCluster {
     listening(world(1).await)
 }
 
-fn listening(world: TestCluster) -> TestCluster {
+pub(super) fn listening(world: TestCluster) -> TestCluster {
     for node in 0..world.nodes.len() {
         tokio::spawn(world.coordinator.clone().run_subscription(node));
     }
@@ -20,12 +20,12 @@ fn listening(world: TestCluster) -> TestCluster {
 }
 
 /// Publishes a wake-up for another proxy's release of the lock `a`.
-fn publish(node: &FakeNode, release: u32) {
+pub(super) fn publish(node: &FakeNode, release: u32) {
     let message = format!("other.{release} lock:a").into();
     node.with(|state| state.subscriber.as_ref().unwrap().send(message).ok());
 }
 
-fn channel_of(name: &str) -> PubSubChannel {
+pub(super) fn channel_of(name: &str) -> PubSubChannel {
     PubSubChannel::Wake(channel_number("lock:", name))
 }
 
@@ -144,12 +144,12 @@ async fn a_follower_subscribes_and_ignores_a_refusal_from_before_the_confirmatio
 async fn a_waiter_that_yields_subscribes_without_an_attempt() {
     let world = listening_world().await;
     let node = &world.nodes[0];
-    // A waiter at another proxy has subscribed and stored a turn request.
+    // A waiter at another proxy has subscribed, and stored a turn request after a minute.
     node.with(|state| {
         let ends_at_ms = Some(NODES_NOW.as_millis() + 4_000);
         state.server.subscribe(1, &[channel_of("a"), PubSubChannel::Waiters]);
         state.server.put("redlockd:turn:1:lock:a", b"redlockd:turn:other.1", ends_at_ms);
-        state.server.put("redlockd:turn:other.1", b"1", ends_at_ms);
+        state.server.put("redlockd:turn:other.1", b"60000", ends_at_ms);
     });
 
     let grants_per_turn = 17;
@@ -253,6 +253,10 @@ async fn the_wake_ups_of_a_minority_after_the_quorum_cause_no_attempt() {
 async fn the_wake_up_of_the_quorum_causes_no_attempt_after_a_refusal_by_one_node() {
     let world = listening(world(3).await);
     let _waiter = start_sleeping_waiter(&world).await;
+    // Only the first release after a slow job lets the oldest waiter ask all nodes at once.
+    nodes_from_first(&world).take(1).for_each(|node| publish(node, 0));
+    sleep(Duration::from_millis(10)).await;
+
     let round_trip = 40;
     world.set_delays(&[round_trip; 3]);
 

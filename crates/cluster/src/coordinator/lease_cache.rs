@@ -71,6 +71,10 @@ pub(super) struct EndedLease {
 }
 
 impl CachedLease {
+    fn is_confirmed(&self, now: Instant) -> bool {
+        now < self.ends && now - self.seen <= HINT_MAX_AGE
+    }
+
     fn into_ended(self, name: LockName) -> EndedLease {
         EndedLease {
             name,
@@ -201,10 +205,14 @@ impl LeaseCache {
     /// The lease must be unexpired, and confirmed within `HINT_MAX_AGE`.
     pub(super) fn hint(&self, name: &LockName, now: Instant) -> Option<(LockValue, Instant)> {
         let entries = self.entries();
-        let entry = entries
-            .peek(name)
-            .filter(|entry| now < entry.ends && now - entry.seen <= HINT_MAX_AGE)?;
+        let entry = entries.peek(name).filter(|entry| entry.is_confirmed(now))?;
         Some((entry.value.clone(), entry.ends))
+    }
+
+    /// Returns the grant time of the lease that [`Self::hint`] would return.
+    pub(super) fn granted_at(&self, name: &LockName, now: Instant) -> Option<SystemTime> {
+        let entries = self.entries();
+        entries.peek(name).filter(|entry| entry.is_confirmed(now)).map(|entry| entry.granted_at)
     }
 
     /// Removes the lease `id`. Leaves a different lease on the same name in place.

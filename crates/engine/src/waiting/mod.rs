@@ -1,8 +1,9 @@
 //! Decides which waiter attempts a busy lock next, and when.
 //!
-//! [`wait_queue`] orders the waiters of one proxy, and [`backoff`] spaces their attempts. `turn`
-//! shares a lock between proxies, and `split_wait` connects the requests of one wait. Each proxy
-//! publishes a [`wait_report`], and [`deadlock`] finds the cycles in those reports.
+//! [`wait_queue`] orders the waiters of one proxy, and [`backoff`] spaces their attempts. `turn`,
+//! `standing` and `turn_request` share a lock between proxies. `split_wait` connects the requests of
+//! one wait. Each proxy publishes a [`wait_report`], and [`deadlock`] finds the cycles in those
+//! reports.
 
 pub mod backoff;
 pub mod deadlock;
@@ -10,6 +11,10 @@ pub mod semaphore_slot_cache;
 #[doc(hidden)]
 pub mod split_wait;
 #[doc(hidden)]
+pub mod standing;
+#[doc(hidden)]
 pub mod turn;
+#[doc(hidden)]
+pub mod turn_request;
 pub mod wait_queue;
 pub mod wait_report;

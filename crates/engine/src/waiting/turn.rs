@@ -2,13 +2,12 @@
 //!
 //! See `docs/design/protocol/wait-queues.md`, "Fairness between proxies".
 //!
-//! A proxy's *turn* ends after one more grant than the handover limit. A proxy whose waiter was
-//! refused stores a *turn request* on the nodes. At the end of its turn, a proxy reads these
-//! requests, and its waiters make no attempt until all of them are gone.
+//! A proxy's *turn* ends after one more grant than the handover limit, or after a slow job. The head
+//! of each queue stores a *turn request* with its age on the nodes. At the end of its turn, a proxy
+//! reads these requests, and its waiters make no attempt while an older one exists.
 //!
 //! Times are durations since any fixed instant.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 /// The time that other proxies have to take the lock after a release.
@@ -21,8 +20,21 @@ const MAX_YIELDED_RELEASES: u32 = 256;
 /// The shortest interval between two reads of the turn requests.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The shortest interval between two pauses for older proxies, which store no turn requests.
-const PAUSE_INTERVAL: Duration = Duration::from_millis(500);
+/// Returns the hold time from which a job is slow, so that the oldest waiter must follow it.
+///
+/// The jobs of a semaphore overlap. Passing each slot to another proxy would leave many idle.
+pub fn slow_job(is_semaphore: bool) -> Duration {
+    if is_semaphore { Duration::from_secs(1) } else { Duration::from_millis(50) }
+}
+
+/// A release without a handover.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnRelease {
+    /// The number of consecutive grants that the release ends.
+    pub grants: u32,
+    /// The time for which the last of them was held.
+    pub held: Duration,
+}
 
 /// One proxy's turn at one lock.
 #[derive(Debug, Default)]
@@ -30,7 +42,6 @@ pub struct Turn {
     phase: Phase,
     grants: u32,
     released_at: Duration,
-    next_pause: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -39,15 +50,14 @@ enum Phase {
     Running,
     /// The turn has ended, and the requests have not been read.
     Ended,
-    /// The `requests` that existed at the end of the turn go first.
-    Yielding { requests: Vec<Arc<str>>, next_read: Duration, releases: u32 },
+    /// An older waiter at another proxy goes first, for `YIELD_TIMEOUT` after each release.
+    Yielding { next_read: Duration, releases: u32 },
 }
 
 /// The step that a yielding waiter takes before its next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum YieldStep {
-    /// Withdraw its own turn request, so that no two proxies yield to each other. Then read the
-    /// other requests.
+    /// Read the turn requests of the other proxies.
     Begin,
     /// Read the turn requests again.
     Read,
@@ -61,9 +71,25 @@ impl Turn {
         self.grants + grants > handover_limit
     }
 
-    /// Records a release after `grants` consecutive grants. Returns whether it ends the turn.
-    pub fn on_own_release(&mut self, grants: u32, handover_limit: u32, now: Duration) -> bool {
-        if !self.ends_after(grants, handover_limit) {
+    /// Returns whether a release at `now` must go to an older waiter at another proxy.
+    pub fn is_owed_elsewhere(&self, is_semaphore: bool, now: Duration) -> bool {
+        if mutant!("handover-passes-an-older-waiter") {
+            return false;
+        }
+        let is_after_slow_job = now >= self.released_at + slow_job(is_semaphore);
+        is_after_slow_job && matches!(self.phase, Phase::Yielding { .. })
+    }
+
+    /// Records a release through this proxy. Returns whether it ends the turn.
+    pub fn on_own_release(
+        &mut self,
+        OwnRelease { grants, held }: OwnRelease,
+        is_semaphore: bool,
+        handover_limit: u32,
+        now: Duration,
+    ) -> bool {
+        let was_slow = held >= slow_job(is_semaphore) && !mutant!("slow-job-keeps-the-turn");
+        if !was_slow && !self.ends_after(grants, handover_limit) {
             self.grants += grants;
             self.on_release(now);
             return false;
@@ -99,29 +125,21 @@ impl Turn {
         }
     }
 
-    /// Records the IDs of the turn requests that other proxies have stored.
-    pub fn on_requests(&mut self, mut stored: Vec<Arc<str>>, now: Duration) {
-        let releases = match &self.phase {
-            Phase::Running => return,
-            Phase::Ended => 0,
-            Phase::Yielding { requests, releases, .. } => {
-                // A later request is behind this proxy.
-                stored.retain(|id| requests.contains(id));
-                *releases
-            }
-        };
-
-        if mutant!("turn-requests-are-ignored") {
-            stored.clear();
-        }
-        if stored.is_empty() {
+    /// Records whether another proxy has stored the turn request of an older waiter.
+    pub fn on_requests(&mut self, has_older: bool, now: Duration) {
+        if !has_older || mutant!("turn-requests-are-ignored") {
             self.phase = Phase::Running;
             return;
         }
 
+        let releases = match self.phase {
+            Phase::Running | Phase::Ended => 0,
+            Phase::Yielding { releases, .. } => releases,
+        };
+
         // A requester may cancel, which publishes nothing. The interval doubles with each read.
         let next_read = now + now.saturating_sub(self.released_at).max(MIN_READ_INTERVAL);
-        self.phase = Phase::Yielding { requests: stored, next_read, releases };
+        self.phase = Phase::Yielding { next_read, releases };
     }
 
     /// Returns the next step of the yield, or `None` if a waiter may attempt the lock.
@@ -141,15 +159,6 @@ impl Turn {
             }
         }
     }
-
-    /// Returns whether a pause for older proxies is due, and if so schedules the next one.
-    pub fn take_pause(&mut self, now: Duration) -> bool {
-        let is_due = now >= self.next_pause;
-        if is_due {
-            self.next_pause = now + PAUSE_INTERVAL;
-        }
-        is_due
-    }
 }
 
 #[cfg(test)]
@@ -157,40 +166,68 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
+    const MINUTE: Duration = Duration::from_secs(60);
+    const LIMIT: u32 = 16;
 
-    fn yielding_to(ids: &[&str]) -> Turn {
+    fn after_read(has_older: bool) -> Turn {
         let mut turn = Turn::default();
         turn.end(Duration::ZERO);
-        turn.on_requests(ids.iter().map(|id| Arc::from(*id)).collect(), MS);
+        turn.on_requests(has_older, MS);
         turn
     }
 
     #[test]
     fn handovers_and_separate_grants_both_count() {
+        let quick = |grants| OwnRelease { grants, held: MS };
         let mut turn = Turn::default();
-        assert!(!turn.on_own_release(15, 16, MS));
-        assert!(!turn.on_own_release(1, 16, MS));
+        assert!(!turn.on_own_release(quick(15), false, LIMIT, MS));
+        assert!(!turn.on_own_release(quick(1), false, LIMIT, MS));
         assert_eq!(turn.yield_step(MS), None);
 
-        assert!(turn.on_own_release(1, 16, MS));
+        assert!(turn.on_own_release(quick(1), false, LIMIT, MS));
         assert_eq!(turn.yield_step(MS), Some(YieldStep::Begin));
-        assert!(!turn.ends_after(16, 16));
+        assert!(!turn.ends_after(16, LIMIT));
     }
 
     #[test]
-    fn only_the_requests_at_the_end_of_the_turn_go_first() {
-        assert_eq!(yielding_to(&[]).yield_step(MS), None);
+    fn one_slow_job_ends_the_turn() {
+        let ends_turn = |held_ms, is_semaphore| {
+            let release = OwnRelease { grants: 1, held: held_ms * MS };
+            Turn::default().on_own_release(release, is_semaphore, LIMIT, MINUTE)
+        };
+        assert_eq!([ends_turn(49, false), ends_turn(50, false)], [false, true]);
+        assert_eq!([ends_turn(999, true), ends_turn(1_000, true)], [false, true]);
+    }
 
-        let mut turn = yielding_to(&["b", "c"]);
-        turn.on_requests(vec!["c".into(), "later".into()], 20 * MS);
+    #[test]
+    fn only_older_waiters_go_first() {
+        assert_eq!(after_read(false).yield_step(MS), None);
+
+        let mut turn = after_read(true);
+        turn.on_requests(true, 20 * MS);
         assert_eq!(turn.yield_step(20 * MS), Some(YieldStep::SleepUntil(40 * MS)));
-        turn.on_requests(vec!["later".into()], 40 * MS);
+        turn.on_requests(false, 40 * MS);
         assert_eq!(turn.yield_step(40 * MS), None);
     }
 
     #[test]
+    fn a_read_during_a_slow_job_decides_about_its_release() {
+        let mut turn = Turn::default();
+        turn.on_requests(true, MINUTE);
+        assert_eq!(turn.yield_step(MINUTE), None, "the head keeps polling");
+        assert!(turn.is_owed_elsewhere(false, 2 * MINUTE));
+
+        turn.on_release(2 * MINUTE);
+        assert_eq!(turn.yield_step(2 * MINUTE), Some(YieldStep::Read));
+        assert!(!turn.is_owed_elsewhere(true, 2 * MINUTE + 500 * MS), "slots change hands often");
+
+        turn.on_requests(false, 2 * MINUTE);
+        assert!(!turn.is_owed_elsewhere(false, 3 * MINUTE));
+    }
+
+    #[test]
     fn a_yield_ends_if_the_requester_never_takes_the_lock() {
-        let mut turn = yielding_to(&["b"]);
+        let mut turn = after_read(true);
         assert_eq!(turn.yield_step(YIELD_TIMEOUT - MS), Some(YieldStep::Read));
         assert_eq!(turn.yield_step(YIELD_TIMEOUT), None);
 

@@ -41,9 +41,8 @@ pub enum ReleaseAction<W> {
     /// Release the lock and wake this waiter. The lock cannot be passed to it directly, because it
     /// has an attempt in flight or wants a shared lock.
     Trying(W),
-    /// Release the lock so that other proxies get a chance. This waiter retries after a pause.
-    ///
-    /// The lock has been handed over between this proxy's waiters too many times in a row.
+    /// Release the lock so that other proxies get a chance. This waiter retries unless a waiter at
+    /// another proxy is older.
     Yields(W),
     /// Release the lock and wake these shared waiters, which each make their own attempt.
     Sharers(Vec<W>),
@@ -274,8 +273,7 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
 
     /// Chooses the next waiter when this proxy releases a lock or semaphore slot.
     ///
-    /// `limit_reached` means that the lock has been passed directly between local waiters too many
-    /// times in a row, so other proxies must get a chance.
+    /// `limit_reached` means that this proxy's turn has ended, so other proxies must get a chance.
     pub fn on_release(
         &mut self,
         name: &LockName,

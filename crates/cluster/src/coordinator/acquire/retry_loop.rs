@@ -8,7 +8,9 @@ use redlockd_engine::lease::LockName;
 use redlockd_engine::mutant;
 use redlockd_engine::operations::semaphore::slot_name;
 use redlockd_engine::waiting::backoff::{Backoff, RETRY, fallback_poll};
+use redlockd_engine::waiting::standing::{Holder, Standing};
 use redlockd_engine::waiting::turn::{Turn, YieldStep};
+use redlockd_engine::waiting::turn_request::is_older;
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -24,9 +26,6 @@ use super::{debug_log, no_wait, semaphore};
 use crate::coordinator::{Coordinator, operation_log};
 use crate::metrics::WakeCause;
 use crate::trace::TraceSpan;
-
-/// The pause at the end of a turn for the waiters at older proxies, which store no turn requests.
-const YIELD_DELAY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(20));
 
 /// The delay between a release notification and the next acquire attempt.
 ///
@@ -57,7 +56,7 @@ pub(crate) async fn wait(
         debug_log::queued(spec, queue.view().before);
     }
 
-    let mut schedule = RetrySchedule::until(spec.wait_ends(coordinator.settings.drift));
+    let mut schedule = RetrySchedule::new(coordinator, spec);
     let mut outcome = admit_and_wait(coordinator, spec, &queue, &mut schedule, answer).await;
 
     // A later attempt has ended the request during this one. Dropping the grant releases it.
@@ -216,7 +215,7 @@ async fn wait_in_queue<'a>(
         let action = next(coordinator, spec, queue, schedule);
         // A waiter whose first attempt overlapped a release has not lost to another caller yet.
         let is_first_retry = matches!(action, WaiterAction::Attempt(_)) && schedule.failures <= 1;
-        if !schedule.wants_turn || queue.view().before > 0 {
+        if !schedule.standing.needs_request() || queue.view().before > 0 {
             turn_request.withdraw();
         } else if !is_first_retry {
             turn_request.store();
@@ -234,11 +233,8 @@ async fn wait_in_queue<'a>(
                         return Some(Err(AcquireError::Deadline));
                     }
                     () = coordinator.deadline(Some(schedule.wait_ends)) => {}
-                    // Boxed so that other waiters do not pay for the size of this future.
-                    stored = Box::pin(turn_request.read_others()) => {
-                        coordinator.turns.update(&spec.name, coordinator.now(), |turn, now| {
-                            turn.on_requests(stored, now)
-                        });
+                    has_older = has_older_waiter(coordinator, queue, &turn_request) => {
+                        schedule.record_requests(has_older, coordinator, spec);
                     }
                 }
                 continue;
@@ -299,6 +295,12 @@ async fn wait_in_queue<'a>(
         // A waiter that is granted its first attempt needs no wake-ups, and never subscribes.
         coordinator.listen_for(&spec.name, spec.slots);
 
+        let read_at = schedule.standing.read_at().filter(|_| queue.has_turn());
+        let read_during_job = async {
+            coordinator.deadline(read_at.map(|at| coordinator.turns.epoch + at)).await;
+            has_older_waiter(coordinator, queue, &turn_request).await
+        };
+
         let deadline = spec.deadline.filter(|at| until.is_none_or(|until| *at <= until));
         tokio::select! {
             biased;
@@ -310,8 +312,30 @@ async fn wait_in_queue<'a>(
             () = coordinator.deadline(writer_intent.due()), if writer_intent.due().is_some() => {
                 writer_intent.refresh();
             }
+            has_older = read_during_job => schedule.record_requests(has_older, coordinator, spec),
         }
     }
+}
+
+/// Reads the turn requests, and returns whether one is older than the head of `queue`.
+async fn has_older_waiter(
+    coordinator: &Coordinator,
+    queue: &WaitQueueGuard,
+    turn_request: &TurnRequest<'_>,
+) -> bool {
+    // Boxed so that other waiters do not pay for the size of this future.
+    let others = Box::pin(turn_request.read_others()).await;
+    let own_wait = queue.head_wait(coordinator.now());
+    others.iter().any(|(text, left_ms)| is_older(text, *left_ms, own_wait))
+}
+
+/// Returns where the holder of `name` is, right after it has refused an attempt.
+fn holder_of(coordinator: &Coordinator, name: &LockName) -> Holder {
+    let Some(granted_at) = coordinator.lease_cache.granted_at(name, coordinator.now()) else {
+        return Holder::Remote;
+    };
+    let held = coordinator.env.wall_clock().duration_since(granted_at).unwrap_or_default();
+    Holder::Local { held }
 }
 
 /// Starts an attempt once `permit` is filled. Returns `None` if the caller cancelled.
@@ -363,16 +387,16 @@ struct RetrySchedule {
     has_seen_copy: bool,
     /// Whether a quorum refused the latest attempt, and no new release has been published since.
     was_refused_since_wake_up: bool,
-    /// Whether the waiter needs a turn request, because the lock is in use at another proxy.
-    wants_turn: bool,
+    /// The waiter's position among the heads at all proxies.
+    standing: Standing,
     /// The reference that counts this waiter among the pollers, from its first failure on.
     poller: Option<Arc<()>>,
 }
 
 impl RetrySchedule {
-    fn until(wait_ends: Instant) -> Self {
+    fn new(coordinator: &Coordinator, spec: &AcquireRequest) -> Self {
         Self {
-            wait_ends,
+            wait_ends: spec.wait_ends(coordinator.settings.drift),
             failures: 0,
             one_first: 0,
             next_attempt: None,
@@ -382,7 +406,7 @@ impl RetrySchedule {
             has_seen_holder: false,
             has_seen_copy: false,
             was_refused_since_wake_up: false,
-            wants_turn: false,
+            standing: Standing::new(spec.mode, spec.is_semaphore()),
             poller: None,
         }
     }
@@ -411,14 +435,38 @@ impl RetrySchedule {
             self.has_seen_copy = failure.is_by_copy();
         }
 
-        // The release of a holder at this proxy reaches the waiter without a request.
-        self.wants_turn =
-            is_contended && coordinator.lease_cache.hint(&spec.name, coordinator.now()).is_none();
+        if is_contended {
+            self.record_holder(holder_of(coordinator, &spec.name), coordinator);
+        } else {
+            self.standing.on_error();
+        }
 
         // Failures before a handover are irrelevant to the next delay, so reset the backoff.
         if is_handover {
             self.failures = 0;
         }
+    }
+
+    fn record_holder(&mut self, holder: Holder, coordinator: &Coordinator) {
+        self.standing.on_refusal(holder, coordinator.now() - coordinator.turns.epoch);
+    }
+
+    /// Records whether a waiter at another proxy is older than the head of this queue.
+    fn record_requests(
+        &mut self,
+        has_older: bool,
+        coordinator: &Coordinator,
+        spec: &AcquireRequest,
+    ) {
+        let now = coordinator.now();
+        coordinator.turns.on_requests(&spec.name, has_older, now);
+        self.standing.on_requests(has_older, now - coordinator.turns.epoch);
+    }
+
+    /// Records a release through any proxy, after which an older waiter elsewhere goes first.
+    fn record_release(&mut self, coordinator: &Coordinator, spec: &AcquireRequest) {
+        coordinator.turns.update(&spec.name, coordinator.now(), Turn::on_release);
+        self.standing.on_release();
     }
 
     /// Schedules the next attempt after a failure.
@@ -560,9 +608,12 @@ fn next(
     if now < schedule.wait_ends
         && let Some(step) = coordinator.turns.yield_step(&spec.name, now)
     {
-        schedule.wants_turn = step != YieldStep::Begin;
+        let has_requester = step != YieldStep::Begin;
+        if has_requester {
+            schedule.standing.on_yield();
+        }
         // A yield to a requester counts as a refusal, so the next attempt avoids a split vote.
-        schedule.failures = u32::from(schedule.wants_turn);
+        schedule.failures = u32::from(has_requester);
         return WaiterAction::Yield(step);
     }
 
@@ -598,23 +649,21 @@ fn apply_wake_reason(
     match queue.take_reason() {
         // On every node, the attempt is queued behind the local release.
         WakeReason::Released => {
+            schedule.record_release(coordinator, spec);
             schedule.retry_in(Duration::ZERO, coordinator);
             (Some(WakeCause::Released), Some(FanOutOrder::AllAtOnce))
         }
-        WakeReason::Yield => {
-            schedule.failures = 0;
-            schedule.retry_in(YIELD_DELAY.delay(1, coordinator.env.random()), coordinator);
-            (None, None)
-        }
         WakeReason::RemoteRelease { from_first_node } => {
-            coordinator.turns.update(&spec.name, coordinator.now(), Turn::on_release);
+            schedule.record_release(coordinator, spec);
 
             let delay = if from_first_node {
                 Duration::ZERO
             } else {
                 RELEASE_PROPAGATION_DELAY.delay(1, coordinator.env.random())
             };
-            schedule.failures = schedule.failures.max(1);
+            // The other heads yield to the oldest one, so it need not avoid a split vote.
+            schedule.failures =
+                if schedule.standing.is_next() { 0 } else { schedule.failures.max(1) };
             schedule.was_refused_since_wake_up = false;
             schedule.retry_within(delay, coordinator);
             (Some(WakeCause::RemoteRelease), None)
@@ -651,7 +700,14 @@ fn reuse_last_refusal(
         && !schedule.is_over(coordinator)
         && let Some(refusal) = queue.last_refusal().filter(|refusal| refusal.applies_to(spec))
     {
-        let failure = refusal.aged(coordinator.env.now());
+        let now = coordinator.env.now();
+        if refusal.is_after_grant {
+            schedule.record_holder(Holder::Local { held: now - refusal.at }, coordinator);
+        } else if matches!(refusal.failure, AcquireError::Contended { .. }) {
+            schedule.record_holder(holder_of(coordinator, &spec.name), coordinator);
+        }
+
+        let failure = refusal.aged(now);
         schedule.has_seen_holder |= failure.shows_holder();
         schedule.on_failure(&failure, coordinator, spec);
     }

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd_engine::voting::round::MetadataKeyValue;
+use redlockd_engine::waiting::turn_request::{REQUEST_TTL, encode};
 use tokio::time::Instant;
 
 use super::request::AcquireRequest;
@@ -16,10 +18,6 @@ use crate::node::{Key, Operation};
 
 /// The shortest interval between two writes of one request.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The TTL of a request. It covers `REFRESH_INTERVAL` and a waiter's usual sleep. After a longer
-/// sleep, the next wake-up or poll stores the request again.
-const REQUEST_TTL: Duration = Duration::from_secs(4);
 
 /// The turn request of the first waiter in a queue. Dropping it withdraws the request.
 pub(super) struct TurnRequest<'a> {
@@ -46,7 +44,7 @@ impl<'a> TurnRequest<'a> {
         self.stored = Some((id, now));
         self.post(Operation::WriteNote {
             key: self.key(id),
-            text: "1".into(),
+            text: encode(self.spec.total_wait(now)).into(),
             ms: whole_millis(REQUEST_TTL),
             list: self.index_key(),
         });
@@ -63,16 +61,15 @@ impl<'a> TurnRequest<'a> {
         }
     }
 
-    /// Returns the keys of the other proxies' requests. A failed read returns none.
-    pub(super) async fn read_others(&self) -> Vec<Key> {
+    /// Returns the text and remaining TTL of the other proxies' requests. A failed read returns none.
+    pub(super) async fn read_others(&self) -> Vec<MetadataKeyValue> {
         let index = self.coordinator.read_notes(vec![self.index_key()]).await.pop().flatten();
         let Some((index, _)) = index else { return Vec::new() };
 
         // The index still lists withdrawn requests.
         let own_id = self.coordinator.channels.proxy_id();
         let keys = Vec::from_iter(index.lines().filter(|key| !key.contains(own_id)).map(Key::from));
-        let notes = self.coordinator.read_notes(keys.clone()).await;
-        keys.into_iter().zip(notes).filter_map(|(key, note)| note.and(Some(key))).collect()
+        self.coordinator.read_notes(keys).await.into_iter().flatten().collect()
     }
 
     fn key(&self, id: u64) -> Key {

@@ -1,4 +1,4 @@
-//! Tracks this proxy's [`Turn`] at each lock whose releases other proxies receive.
+//! Tracks this proxy's [`Turn`] at each lock for which other proxies may wait.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use redlockd_engine::lease::LockName;
 use redlockd_engine::operations::semaphore::slot_of;
-use redlockd_engine::waiting::turn::{Turn, YieldStep};
+use redlockd_engine::waiting::turn::{OwnRelease, Turn, YieldStep};
 use rustc_hash::FxBuildHasher;
 use tokio::time::Instant;
 
@@ -30,27 +30,45 @@ impl Turns {
         Self { turns: Mutex::new(turns), handover_limit, epoch: now }
     }
 
-    /// Returns whether a release after `grants` consecutive grants ends the turn.
-    pub(crate) fn ends_after(&self, name: &LockName, grants: u32) -> bool {
-        match self.turns.lock().peek(name) {
-            Some(turn) => turn.ends_after(grants, self.handover_limit),
+    /// Returns whether a release at `now`, after `grants` consecutive grants, must be no handover.
+    pub(crate) fn ends_after(&self, name: &LockName, grants: u32, now: Instant) -> bool {
+        let turns = self.turns.lock();
+        if turns.is_empty() {
+            return grants > self.handover_limit;
+        }
+
+        let now = now - self.epoch;
+        let has_ended = match turns.peek(name) {
+            Some(turn) => {
+                turn.ends_after(grants, self.handover_limit) || turn.is_owed_elsewhere(false, now)
+            }
             None => grants > self.handover_limit,
+        };
+        let semaphore = semaphore_of(name).and_then(|semaphore| turns.peek(&semaphore));
+        has_ended || semaphore.is_some_and(|turn| turn.is_owed_elsewhere(true, now))
+    }
+
+    /// Records a release whose wake-up another proxy has received.
+    pub(crate) fn on_own_release(&self, name: &LockName, release: OwnRelease, now: Instant) {
+        let now = now - self.epoch;
+        let semaphore = semaphore_of(name);
+
+        let mut turns = self.turns.lock();
+        let turn = turns.get_or_insert_mut(name.clone(), Turn::default);
+        let has_ended = turn.on_own_release(release, semaphore.is_some(), self.handover_limit, now);
+
+        // Each slot counts its own grants, but its waiters queue under the semaphore's name.
+        if has_ended && let Some(semaphore) = semaphore {
+            turns.get_or_insert_mut(semaphore, Turn::default).end(now);
         }
     }
 
-    /// Records a release after `grants` consecutive grants, which another proxy has received.
-    pub(crate) fn on_own_release(&self, name: &LockName, grants: u32, now: Instant) {
-        let now = now - self.epoch;
+    /// Records whether a waiter at another proxy is older than the head of the queue for `name`.
+    pub(super) fn on_requests(&self, name: &LockName, has_older: bool, now: Instant) {
         let mut turns = self.turns.lock();
-        let turn = turns.get_or_insert_mut(name.clone(), Turn::default);
-        let has_ended = turn.on_own_release(grants, self.handover_limit, now);
-
-        // Each slot counts its own grants, but its waiters queue under the semaphore's name.
-        if has_ended
-            && let Some((semaphore, _)) = slot_of(name.as_str())
-            && let Ok(semaphore) = LockName::new(semaphore)
-        {
-            turns.get_or_insert_mut(semaphore, Turn::default).end(now);
+        if has_older || turns.contains(name) {
+            let turn = turns.get_or_insert_mut(name.clone(), Turn::default);
+            turn.on_requests(has_older, now - self.epoch);
         }
     }
 
@@ -73,4 +91,10 @@ impl Turns {
     pub(super) fn yield_step(&self, name: &LockName, now: Instant) -> Option<YieldStep> {
         self.turns.lock().peek(name)?.yield_step(now - self.epoch)
     }
+}
+
+/// Returns the name of the semaphore, if `name` is one of its slots above 0.
+fn semaphore_of(name: &LockName) -> Option<LockName> {
+    let (semaphore, _) = slot_of(name.as_str())?;
+    LockName::new(semaphore).ok()
 }

@@ -39,6 +39,8 @@ pub(crate) struct LastAcquireError {
     pub mode: HoldMode,
     /// The time of the refusal.
     pub at: Instant,
+    /// Whether the lock is held because the previous head was granted it, at the time `at`.
+    pub is_after_grant: bool,
 }
 
 impl LastAcquireError {
@@ -115,8 +117,6 @@ pub(crate) enum WakeReason {
         /// Whether the notification came from the node that waiters ask first when they retry.
         from_first_node: bool,
     },
-    /// The lock was released through this proxy, but waiters at older proxies get a head start.
-    Yield,
     /// The lock was released through this proxy.
     Released,
 }
@@ -206,8 +206,7 @@ impl LocalWaitQueues {
 
     /// Selects the next holder for a lock that is being released through this proxy.
     ///
-    /// `limit_reached` means that local waiters have received the lock too many times in a row, so
-    /// other proxies go first.
+    /// `limit_reached` means that this proxy's turn has ended, so other proxies go first.
     pub(crate) fn on_release(
         &self,
         name: &LockName,
@@ -430,6 +429,12 @@ impl WaitQueueGuard {
         QueuePosition { before, expected: queues.expected_wait(self.name(), before) }
     }
 
+    /// Returns the time that the head of this queue has waited.
+    pub(super) fn head_wait(&self, now: Instant) -> Duration {
+        let head = self.queues().head(self.name());
+        head.as_ref().unwrap_or(&self.waiter).spec.total_wait(now)
+    }
+
     /// Waits until this waiter is notified or becomes the head of the queue.
     pub(crate) async fn woken(&self) {
         self.attempt_key.get_or_init(|| self.coordinator.wait_queues.attempts.insert(&self.waiter));
@@ -498,7 +503,8 @@ impl WaitQueueGuard {
                 // For the other waiters, a copy of this request is an ordinary holder.
                 let mut failure = failure.clone();
                 failure.set_by_copy(false);
-                Some(LastAcquireError { failure, slots, mode, at: self.coordinator.now() })
+                let at = self.coordinator.now();
+                Some(LastAcquireError { failure, slots, mode, at, is_after_grant: false })
             }
             _ => None,
         };
@@ -514,7 +520,8 @@ impl WaitQueueGuard {
         let AcquireRequest { slots, mode, .. } = self.waiter.spec;
         let keeps_others_out = slots == 1 && mode == HoldMode::Exclusive;
         let refusal = if keeps_others_out {
-            Some(LastAcquireError { failure: grant.contention_error(), slots, mode, at })
+            let failure = grant.contention_error();
+            Some(LastAcquireError { failure, slots, mode, at, is_after_grant: true })
         } else {
             None
         };

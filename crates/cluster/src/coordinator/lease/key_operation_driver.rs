@@ -16,7 +16,7 @@ use redlockd_engine::operations::lease_machine::{
 };
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::voting::reply::Reply;
-use redlockd_engine::waiting::turn::Turn;
+use redlockd_engine::waiting::turn::OwnRelease;
 use redlockd_engine::waiting::wait_queue::ReleaseAction;
 use tokio::sync::Notify;
 
@@ -96,8 +96,8 @@ struct KeyOperationDriverState {
     ///
     /// It is the first waiter in this proxy's queue.
     yielding: Option<Arc<Waiter>>,
-    /// The number of consecutive grants that a release without a handover ends.
-    grants: Option<u32>,
+    /// The release, if it is no handover and has not been counted towards the turn yet.
+    release: Option<OwnRelease>,
     /// Whether the release notification might have reached another proxy.
     others_wait: bool,
     /// Whether the key is migrating and a node of its destination group has deleted the lease.
@@ -204,7 +204,7 @@ impl KeyOperationDriver {
             state: Mutex::new(KeyOperationDriverState {
                 machine,
                 yielding: None,
-                grants: None,
+                release: None,
                 others_wait: false,
                 is_deleted_in_destination: false,
             }),
@@ -303,7 +303,7 @@ impl KeyOperationDriver {
     ) {
         let mut actions = Vec::new();
         let mut state = self.state.lock();
-        if state.grants.is_some() && step == LeaseOperationStep::Primary {
+        if state.release.is_some() && step == LeaseOperationStep::Primary {
             state.others_wait |= self.notified_other_proxies(node, &reply);
         }
         if step == LeaseOperationStep::Destination
@@ -327,9 +327,9 @@ impl KeyOperationDriver {
         // The turn must end before the caller can see the verdict and acquire the lock again.
         if is_free
             && others_wait
-            && let Some(grants) = state.grants.take()
+            && let Some(release) = state.release.take()
         {
-            self.serving.turns.on_own_release(&self.id.name, grants, self.serving.now());
+            self.serving.turns.on_own_release(&self.id.name, release, self.serving.now());
         }
 
         // An unreachable node replies from within the call that posts to it.
@@ -381,13 +381,10 @@ impl KeyOperationDriver {
 
     /// Wakes the waiter that got no handover because this proxy's turn has ended.
     fn wake_skipped_waiter(&self, head: &Waiter, others_wait: bool) {
-        let turns = &self.serving.turns;
         if !others_wait {
-            turns.forget(&self.id.name);
+            self.serving.turns.forget(&self.id.name);
         }
-
-        let pauses = turns.update(&self.id.name, self.serving.now(), Turn::take_pause);
-        head.wake(if pauses == Some(true) { WakeReason::Yield } else { WakeReason::Released });
+        head.wake(WakeReason::Released);
     }
 
     /// Returns whether the release notification on `node` might have reached another proxy.
@@ -487,10 +484,10 @@ impl KeyOperationDriver {
     /// `handovers` is the number of consecutive handovers that led to the lease, if it was cached.
     fn release_or_hand_over(self: &Arc<Self>, handovers: Option<u32>) {
         let coordinator = &self.serving;
-        let LockId { name, value, .. } = &self.id;
+        let LockId { name, value, granted_at, .. } = &self.id;
         let handovers = handovers.unwrap_or_else(|| coordinator.random_handover_count());
         let grants = handovers + 1;
-        let ends_turn = coordinator.turns.ends_after(name, grants);
+        let ends_turn = coordinator.turns.ends_after(name, grants, coordinator.now());
 
         let heads = match coordinator.wait_queues.on_release(name, ends_turn) {
             ReleaseAction::Heir(recipient) => {
@@ -506,7 +503,8 @@ impl KeyOperationDriver {
             _ => Vec::new(),
         };
 
-        self.state.lock().grants = Some(grants);
+        let held = coordinator.env.wall_clock().duration_since(*granted_at).unwrap_or_default();
+        self.state.lock().release = Some(OwnRelease { grants, held });
         self.send(GroupRole::Serving, self, NodeRequest::Release);
 
         // Wake waiters only now, so that their attempts are queued behind the release.
