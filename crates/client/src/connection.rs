@@ -1,6 +1,6 @@
 //! Opens connections to proxies, for sessions and for the `redlockd` commands.
 //!
-//! See `docs/design/protocol/clients.md`, "Hostnames" and "Late requests".
+//! See `docs/design/protocol/clients.md`, "11. Hostnames" and "12. Late requests".
 
 use std::io;
 use std::net::{Shutdown, SocketAddr};

@@ -1,7 +1,9 @@
 //! Decides which attempts of an acquire have `take_over`, for the client and `redlockd acquire`.
 //!
 //! A proxy revokes the current holder for every such attempt, so a repeated one would also end the
-//! jobs that were queued ahead. See `docs/design/protocol/clients.md`, "Taking over a lock".
+//! jobs that were queued ahead.
+//!
+//! See `docs/design/protocol/clients.md`, "13. Taking over a lock".
 
 use std::time::Duration;
 
