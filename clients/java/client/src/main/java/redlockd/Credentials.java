@@ -24,20 +24,24 @@ record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, Str
       throw new InvalidException("a client certificate requires both certFile and keyFile");
     }
     TlsChannelCredentials.Builder builder = TlsChannelCredentials.newBuilder();
-    if (caFile != null) {
-      try {
+    try {
+      if (caFile != null) {
         builder.trustManager(new ByteArrayInputStream(readCertificates("caFile", caFile)));
-      } catch (IOException e) {
-        throw new AssertionError("reading from memory cannot fail", e);
       }
-    }
-    if (certFile != null) {
-      builder.keyManager(readClientCertificate());
+      if (certFile != null && tokenFile == null) {
+        builder.keyManager(readClientCertificate());
+      } else if (certFile != null) {
+        // The token identifies the client, so the JDK may withhold an untrusted certificate.
+        InputStream key = new ByteArrayInputStream(readKey());
+        builder.keyManager(new ByteArrayInputStream(readCertificates("certFile", certFile)), key);
+      }
+    } catch (IOException e) {
+      throw new AssertionError("reading from memory cannot fail", e);
     }
     return builder.build();
   }
 
-  private ClientCertificate readClientCertificate() {
+  private byte[] readKey() {
     byte[] key = read("keyFile", keyFile);
     if (!new String(key, StandardCharsets.US_ASCII).contains("BEGIN PRIVATE KEY")) {
       throw new InvalidException(
@@ -46,6 +50,11 @@ record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, Str
               + " is not an unencrypted PKCS #8 key;"
               + " convert it with `openssl pkcs8 -topk8 -nocrypt`");
     }
+    return key;
+  }
+
+  private ClientCertificate readClientCertificate() {
+    byte[] key = readKey();
     try {
       return new ClientCertificate(readCertificates("certFile", certFile), key);
     } catch (GeneralSecurityException e) {

@@ -91,18 +91,28 @@ class ConnectionTest {
         done
         cat new.crt new.key > new.pem
         printf '[app]\\ncertificates = ["dns:new.test"]\\nlock = ["*"]\\n' > access.toml
+        echo secret > token
+        hash=$(printf secret | openssl sha256 -r | cut -c1-64)
+        printf 'tokens = ["sha256:%s"]\\n' "$hash" >> access.toml
         """);
+    LockClient.Builder builder =
+        LockClient.builder()
+            .serverName("proxy.test")
+            .caFile(directory.resolve("proxy.crt"))
+            .certFile(directory.resolve("new.pem"))
+            .keyFile(directory.resolve("new.pem"));
     try (Server late = addTlsProxy(directory, "old.crt");
-        Server updated = addTlsProxy(directory, "new.crt");
-        LockClient client =
-            LockClient.builder()
-                .servers("https://" + late.address(), "https://" + updated.address())
-                .serverName("proxy.test")
-                .caFile(directory.resolve("proxy.crt"))
-                .certFile(directory.resolve("new.pem"))
-                .keyFile(directory.resolve("new.pem"))
-                .build()) {
-      client.lock(name, LONG.waitFor(Await.TIMEOUT.dividedBy(2))).release();
+        Server updated = addTlsProxy(directory, "new.crt")) {
+      builder.servers("https://" + late.address(), "https://" + updated.address());
+      try (LockClient client = builder.build()) {
+        client.lock(name, LONG.waitFor(Await.TIMEOUT.dividedBy(2))).release();
+      }
+
+      // With a token, the first proxy suffices.
+      builder.servers("https://" + late.address()).tokenFile(directory.resolve("token"));
+      try (LockClient client = builder.build()) {
+        client.lock(name, LONG.waitFor(Await.TIMEOUT.dividedBy(2))).release();
+      }
     }
   }
 
