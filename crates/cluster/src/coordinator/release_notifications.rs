@@ -263,7 +263,7 @@ impl MessageHandler for NodeMessageHandler {
         }
 
         if let Some(GrantedRetry { request, attempt }) = GrantedRetry::read(message) {
-            coordinator.wait_queues.attempts.abandon_before(request, attempt);
+            coordinator.wait_queues.on_retry_granted(request, attempt);
             return;
         }
 

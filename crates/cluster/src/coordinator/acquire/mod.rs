@@ -89,8 +89,11 @@ pub(crate) async fn run(
         debug_log::request_end(&spec, outcome.as_ref());
     }
     if let Some(outcome) = outcome {
-        if outcome.is_ok() {
-            coordinator.wait_queues.attempts.on_granted(&spec);
+        if outcome.is_ok()
+            && spec.is_retry()
+            && let Some((request, attempt)) = waiting_attempts::attempt_of(&spec)
+        {
+            coordinator.wait_queues.on_retry_granted(request, attempt);
         }
         // If the caller is gone, `send` returns the grant, and dropping it releases the lock.
         drop(answer.send(outcome));

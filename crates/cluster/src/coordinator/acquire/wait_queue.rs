@@ -143,7 +143,7 @@ impl Waiter {
     }
 
     /// Ends the wait, because a later attempt has cancelled the request or has been granted.
-    pub(super) fn abandon(&self) {
+    fn abandon(&self) {
         self.wake_state().is_abandoned = true;
         self.woken.notify_one();
     }
@@ -186,7 +186,7 @@ pub(crate) struct LocalWaitQueues {
     pub(super) holding: AtomicUsize,
     /// The waiters that poll the nodes. Each holds one reference.
     pub(super) pollers: Arc<()>,
-    pub(crate) attempts: WaitingAttempts,
+    attempts: WaitingAttempts<Waiter>,
 }
 
 impl LocalWaitQueues {
@@ -196,7 +196,7 @@ impl LocalWaitQueues {
             epoch: now,
             holding: AtomicUsize::new(0),
             pollers: Arc::default(),
-            attempts: WaitingAttempts::default(),
+            attempts: WaitingAttempts::new(),
         }
     }
 
@@ -256,6 +256,14 @@ impl LocalWaitQueues {
             .collect();
 
         for waiter in earlier {
+            waiter.abandon();
+        }
+    }
+
+    /// Cancels the attempts before `attempt` of the request with the hash `request`, which some
+    /// proxy has granted.
+    pub(crate) fn on_retry_granted(&self, request: u128, attempt: u32) {
+        for waiter in self.attempts.before(request, attempt) {
             waiter.abandon();
         }
     }
@@ -437,7 +445,9 @@ impl WaitQueueGuard {
 
     /// Waits until this waiter is notified or becomes the head of the queue.
     pub(crate) async fn woken(&self) {
-        self.attempt_key.get_or_init(|| self.coordinator.wait_queues.attempts.insert(&self.waiter));
+        self.attempt_key.get_or_init(|| {
+            self.coordinator.wait_queues.attempts.insert(&self.waiter.spec, &self.waiter)
+        });
         self.waiter.woken.notified().await;
     }
 
