@@ -25,6 +25,7 @@ import java.net.InetSocketAddress;
 import java.net.URI;
 import java.net.UnixDomainSocketAddress;
 import java.util.concurrent.CompletableFuture;
+import redlock.v1.Lock.AcquireRequest;
 import redlock.v1.Lock.ReleaseRequest;
 import redlock.v1.Operator.RevokeRequest;
 import redlockd.ResetGuard.Health;
@@ -240,8 +241,9 @@ final class GrpcTransport implements Transport {
   /** Keeps an unanswered request from arriving late, and reports its failure. */
   private void giveUp(Connection used, Object request, Runnable fail) {
     CompletableFuture<Void> checked = used.guard.onGivenUp(() -> checkHealth(used));
-    if (request instanceof RevokeRequest) {
+    if (request instanceof RevokeRequest || request instanceof AcquireRequest) {
       // Once the caller has the error, the request must not end the lease of a later holder.
+      // Likewise, an acquire must not arrive after its retry has been granted and released.
       checked.thenRun(fail);
     } else {
       fail.run();

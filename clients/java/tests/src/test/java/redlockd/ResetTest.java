@@ -135,6 +135,14 @@ class ResetTest {
   }
 
   @Test
+  void acquireFailsOnlyAfterTheHealthCheck() throws Exception {
+    isLinkDown = true;
+    long start = LeaseClock.now();
+    timeOut(LockServiceGrpc.getAcquireMethod(), acquire);
+    assertThat(LeaseClock.now() - start).isGreaterThan(Proxy.CALL_TIMEOUT);
+  }
+
+  @Test
   void unansweredReleaseStaysDeliverable() throws Exception {
     isLinkDown = true;
     timeOut(LockServiceGrpc.getReleaseMethod(), ReleaseRequest.getDefaultInstance());
