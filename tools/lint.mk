@@ -1,7 +1,7 @@
 # Static checks
 
 TYPED_SCRIPTS := tests/deployment/{kubernetes,production,steady,systemd}/run tests/external/{browser,frameworks/java}/run
-LINTED_PYTHON := tools tests/{harness,tools} tests/deployment/{compose/run,operations} \
+LINTED_PYTHON := tools tests/{harness,tools} tests/deployment/{compose/run,network,operations} \
   tests/external/{browser,parity,services} $(TYPED_SCRIPTS)
 MYPY := MYPYPATH=tests:tests/external/browser:clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools
 
@@ -11,7 +11,7 @@ lint-tools: $(VENV)/ready
 	$(VENV)/bin/ruff format --no-cache --check $(LINTED_PYTHON)
 	$(VENV)/bin/ruff check --no-cache $(LINTED_PYTHON)
 	$(MYPY) tools/evidence tools/record_api tools/*.py
-	$(MYPY) --exclude test_services tests/harness tests/deployment/operations tests/external/{parity,services}
+	$(MYPY) --exclude test_services tests/harness tests/deployment/{network,operations} tests/external/{parity,services}
 	for script in $(TYPED_SCRIPTS); do $(MYPY) $$script || exit 1; done
 
 ## lint-lua: Lint the Lua files that .luacheckrc does not exclude

@@ -26,15 +26,21 @@ test-kubernetes: $(VENV)/ready target/kustomize/ready
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	PATH="$$PATH:$(CURDIR)/target/kustomize/bin" $(VENV)/bin/python tests/deployment/kubernetes/run $(BUILT)/redlockd
 
-OPERATIONS = PATH="$(CURDIR)/target/helm/bin:$(CURDIR)/target/kubernetes/bin:$$PATH" \
-  REDLOCKD=$(BUILT)/redlockd PYTHONPATH=tests/deployment $(VENV)/bin/python -B -m unittest
+DEPLOYMENT_PYTHON = PATH="$(CURDIR)/target/helm/bin:$(CURDIR)/target/kubernetes/bin:$$PATH" \
+  REDLOCKD=$(BUILT)/redlockd PYTHONPATH=tests/deployment $(VENV)/bin/python -B
+OPERATIONS = $(DEPLOYMENT_PYTHON) -m unittest
 
-## test-operations: Test the Python harness, the README, the Helm chart, the memory limits, the alerts, and callers during outages
+# Builds the test binary that has the Rust client's conformance driver, and prints its path.
+BUILD_RUST_DRIVER = $(CARGO_TEST) --test clients --no-run --message-format json-render-diagnostics \
+  | sed -n 's|.*"executable":"\([^"]*/clients-[^"/]*\)".*|\1|p'
+
+## test-operations: Test the Python harness, the README, the Helm chart, the memory limits, the alerts, and callers during outages and network faults
 test-operations: $(VENV)/ready target/helm/ready
-	@PATH="$$PATH:/usr/sbin" tools/need haproxy=haproxy ip=iproute2 openssl=openssl promtool=prometheus redis-server=redis-server
+	@$(NEED_CLIENTS) ip=iproute2 openssl=openssl promtool=prometheus redis-server=redis-server
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
 	$(OPERATIONS) discover --start-directory tests/harness --top-level-directory tests
 	$(OPERATIONS) discover --start-directory tests/deployment/operations --top-level-directory tests/deployment
+	RUST_DRIVER=$$($(BUILD_RUST_DRIVER)) $(DEPLOYMENT_PYTHON) -m network
 
 ## prove-memory: Measure the memory per waiter for each transport (WAITERS=300)
 prove-memory: $(VENV)/ready
