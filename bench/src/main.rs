@@ -25,6 +25,7 @@ use redlockd::commands::args::ignore_empty_variables;
 use tokio::runtime::{Builder, Runtime};
 
 mod commands;
+mod compat;
 mod driver;
 mod output;
 mod report;

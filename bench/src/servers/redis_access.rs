@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisResult};
-use redlock_types::tls_error::{self, TlsOptionNames};
+use redlock_types::tls_error::{self, TlsOptionNames, TlsProblem};
 use redlockd::config::Layers;
 use redlockd_cluster::node::address::{Password, ServerAddress, Transport};
 use redlockd_cluster::tls::nodes::{NodeTls, TlsFiles};
@@ -123,11 +123,9 @@ impl RedisAccess {
 }
 
 fn with_remedy(error: io::Error) -> io::Error {
-    let text = tls_error::describe(&error.to_string());
-    match tls_error::remedy(&text, &TLS_FLAGS) {
-        Some(remedy) => io::Error::other(format!("{text}; {remedy}")),
-        None => error,
-    }
+    let text = error.to_string();
+    let Some(problem) = TlsProblem::of(&text) else { return error };
+    io::Error::other(format!("{}; {}", tls_error::describe(&text), problem.remedy(&TLS_FLAGS)))
 }
 
 #[cfg(test)]

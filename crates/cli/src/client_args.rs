@@ -1,6 +1,5 @@
 //! Sends a call to the first proxy that can serve it, and prints the result in the chosen format.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -14,7 +13,7 @@ use redlock_proto::{ReleaseRequest, ReleaseResponse};
 use redlock_types::clock;
 use tonic::{Response, Status};
 
-use crate::error::{CliError, ExitCode, connect_error};
+use crate::error::{CliError, ExitCode};
 use crate::json::JsonObject;
 use crate::outage_notice::OutageNotice;
 use crate::output::{self, WriteOutcome};
@@ -70,11 +69,9 @@ struct Attempt {
 }
 
 impl ClientArgs {
-    fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
-        let servers = self.servers.list();
-        let credentials = Arc::new(self.servers.credentials());
-        let proxies = servers.iter().map(|url| Proxy::parse(url, &credentials));
-        proxies.collect::<Result<Vec<_>, _>>().map_err(connect_error)
+    /// Builds the error for a round in which no proxy was reached.
+    fn unreachable(&self, failures: &[String]) -> CliError {
+        self.servers.connect_error(ConnectError::Unreachable(failures.join("; ")))
     }
 
     /// Connects to all proxies concurrently. Returns each address with its connection or error.
@@ -82,7 +79,11 @@ impl ClientArgs {
         &self,
         timeout: Duration,
     ) -> Result<Vec<(String, Result<Calls, String>)>, CliError> {
-        let proxies = self.proxies()?;
+        if let Some(error) = self.servers.credential_error() {
+            return Err(error);
+        }
+
+        let proxies = self.servers.proxies()?;
         let connections =
             proxies.iter().map(async |proxy| (proxy.to_string(), calls(proxy, timeout).await));
         Ok(join_all(connections).await)
@@ -95,7 +96,7 @@ impl ClientArgs {
         wait: Duration,
         timeout: Duration,
     ) -> Result<Calls, CliError> {
-        let proxies = self.proxies()?;
+        let proxies = self.servers.proxies()?;
         connection::prefetch_fallbacks(&proxies);
         let ends = clock::now().checked_add(wait);
 
@@ -109,7 +110,7 @@ impl ClientArgs {
             }
 
             if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
-                return Err(connect_error(ConnectError::Unreachable(failures.join("; "))));
+                return Err(self.unreachable(&failures));
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
         }
@@ -170,7 +171,7 @@ impl ClientArgs {
         time_limit: Duration,
         call: impl AsyncFn(Calls) -> Result<Response<T>, Status>,
     ) -> Option<Result<T, CliError>> {
-        let proxies = match self.proxies() {
+        let proxies = match self.servers.proxies() {
             Ok(proxies) => proxies,
             Err(error) => return Some(Err(error)),
         };
@@ -192,7 +193,7 @@ impl ClientArgs {
         }
 
         if !failures.is_empty() {
-            errors.push(connect_error(ConnectError::Unreachable(failures.join("; "))));
+            errors.push(self.unreachable(&failures));
         }
         // A denial or a rate limit shows that there is no outage.
         errors.into_iter().min_by_key(|error| error.code == ExitCode::UNAVAILABLE).map(Err)
@@ -205,7 +206,7 @@ impl ClientArgs {
         attempt: Attempt,
         mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
     ) -> Result<(usize, T), CliError> {
-        let proxies = self.proxies()?;
+        let proxies = self.servers.proxies()?;
         connection::prefetch_fallbacks(&proxies);
         let ends = clock::now().checked_add(retry.wait);
         let mut notice = OutageNotice::new();
@@ -233,7 +234,7 @@ impl ClientArgs {
                 }
             }
 
-            let unreachable = || connect_error(ConnectError::Unreachable(failures.join("; ")));
+            let unreachable = || self.unreachable(&failures);
             let error = first_refusal.unwrap_or_else(unreachable);
             let now = clock::now();
             if ends.is_some_and(|ends| now + RECONNECT_INTERVAL >= ends) {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use redlock_client::address::{ConnectError, reason};
 use redlock_client::connection::describe_unanswered_ping;
-use redlock_types::tls_error::{self, TlsOptionNames};
+use redlock_types::tls_error::{TlsOptionNames, TlsProblem};
 use tonic::{Code, Status, TimeoutExpired};
 use tonic_types::StatusExt;
 
@@ -131,8 +131,9 @@ fn describe_transport_failure(status: &Status) -> Option<String> {
     let why = reason(source);
 
     // With TLS 1.3, a rejected client certificate is reported only after the handshake.
-    if let Some(remedy) = tls_error::remedy(&why, &TLS_FLAGS) {
-        return Some(format!("{why}; {remedy}"));
+    let mut errors = std::iter::successors(Some(source), |error| error.source());
+    if let Some(problem) = errors.find_map(|error| TlsProblem::of(&error.to_string())) {
+        return Some(format!("{why}; {}", problem.remedy(&TLS_FLAGS)));
     }
 
     if matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal)
@@ -178,14 +179,9 @@ pub fn connect_error(error: ConnectError) -> CliError {
     match error {
         ConnectError::Invalid(text) => CliError::usage(format!("--server {text}")),
         ConnectError::Unreachable(_) => {
-            let error = error.to_string();
-            let text = match tls_error::remedy(&error, &TLS_FLAGS) {
-                Some(remedy) => format!("{error}; {remedy}"),
-                None if error.contains("reset by peer")
-                    || error.contains("connection was lost") =>
-                {
-                    format!("{error}; {CLOSED_REMEDY}")
-                }
+            let text = match error.tls_problem() {
+                Some(problem) => format!("{error}; {}", problem.remedy(&TLS_FLAGS)),
+                None if error.is_closed_by_server() => format!("{error}; {CLOSED_REMEDY}"),
                 None => format!(
                     "{error}. Check that a proxy runs there, or pass its address with --server. \
                      For local testing, `redlockd dev` starts one"

@@ -12,6 +12,7 @@ use redlock_types::{clock, text};
 use super::acquire::{print_contended, send_acquire};
 use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{REQUEST_TIMEOUT, Retry};
+use crate::compat::rename_hold_for;
 use crate::hold_lookup;
 use crate::json::JsonObject;
 use crate::lock_args::default_owner;
@@ -130,7 +131,7 @@ fn with_upgrade_advice(mut error: CliError) -> CliError {
         Some("mode") => {
             "this proxy version does not support `redlockd hold`; upgrade all proxies".to_owned()
         }
-        _ => error.text.replace("hold_for:", "--for:"),
+        _ => rename_hold_for(&error.text, Some("--for")),
     };
     error
 }

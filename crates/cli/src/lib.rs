@@ -12,6 +12,7 @@
 pub mod acquire;
 mod calendar;
 mod client_args;
+mod compat;
 mod confirm_primary_stopped;
 mod data_loss_policy;
 pub mod duration_flag;

@@ -1,10 +1,13 @@
 //! The options that select the proxies and the credentials.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
-use redlock_client::address::Credentials;
+use redlock_client::address::{ConnectError, Credentials, Proxy};
 use redlock_types::text;
+
+use crate::error::{CliError, ExitCode, connect_error};
 
 const DEFAULT_SERVER: &str = "http://127.0.0.1:50051";
 
@@ -71,10 +74,40 @@ impl ServerOptions {
         self.credentials.credentials()
     }
 
+    pub(crate) fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
+        let credentials = Arc::new(self.credentials());
+        let proxies = self.list().into_iter().map(|url| Proxy::parse(&url, &credentials));
+        proxies.collect::<Result<Vec<_>, _>>().map_err(connect_error)
+    }
+
+    /// Returns an error if this client's own credentials or TLS settings rule out every proxy.
+    pub(crate) fn credential_error(&self) -> Option<CliError> {
+        let problems: Option<Vec<_>> =
+            self.proxies().ok()?.iter().map(credential_problem).collect();
+        Some(CliError::new(ExitCode::UNAVAILABLE, problems?.into_iter().next()?))
+    }
+
+    /// Explains a failure to connect, which is not the proxies' fault if a local file is unusable.
+    pub(crate) fn connect_error(&self, error: ConnectError) -> CliError {
+        self.credential_error().unwrap_or_else(|| connect_error(error))
+    }
+
     pub(crate) fn list(&self) -> Vec<String> {
         let servers: Vec<String> =
             self.written.iter().flat_map(|list| text::entries(list)).map(str::to_owned).collect();
         // The list may consist only of separators.
         if servers.is_empty() { vec![DEFAULT_SERVER.to_owned()] } else { servers }
     }
+}
+
+/// Reads the files that a connection to `proxy` needs, and describes the first unusable one.
+fn credential_problem(proxy: &Proxy) -> Option<String> {
+    if let Some(error) = proxy.token_error() {
+        return Some(format!("cannot use the token file: {error}; check --token-file"));
+    }
+
+    let error = proxy.endpoint().err()?;
+    Some(format!(
+        "cannot set up TLS: {error}; check --ca-file, --cert-file, --key-file and --server-name"
+    ))
 }

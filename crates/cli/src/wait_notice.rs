@@ -11,6 +11,7 @@ use std::time::Duration;
 use redlock_proto::get_response::State;
 use redlock_types::{clock, text};
 
+use crate::compat::needs_bootstrap;
 use crate::lock_args::LockArgs;
 use crate::outage_notice::{OUTAGE_NOTICE_DELAY, OutageNotice};
 use crate::{ExitCode, ServerOptions, hold_lookup, output};
@@ -25,9 +26,6 @@ const FIRST_LOOKUP_DELAY: Duration = Duration::from_secs(3);
 
 /// The time between two lookups while the proxy shows no outage.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(15);
-
-/// The remedy in a proxy's error for nodes that look new. No field of the error identifies them.
-const BOOTSTRAP_REMEDY: &str = "`redlockd bootstrap`";
 
 /// The locks that a command waits for.
 pub(crate) struct AwaitedLock<'a> {
@@ -73,7 +71,7 @@ impl<'a> AwaitedLock<'a> {
 
         let mut notice = OutageNotice::new();
         match self.find_obstacle().await {
-            Some(Obstacle::Error(error)) if is_terminal || error.contains(BOOTSTRAP_REMEDY) => {
+            Some(Obstacle::Error(error)) if is_terminal || needs_bootstrap(&error) => {
                 notice.report_now(self.describe(&Obstacle::Error(error)));
             }
             _ if is_terminal => {

@@ -161,6 +161,12 @@ impl Proxy {
         Bearer::read(self.credentials.token_file.as_deref()?).ok()
     }
 
+    /// Reads the token file, and returns why it is unusable. Returns `None` if it is valid or unset.
+    #[doc(hidden)]
+    pub fn token_error(&self) -> Option<String> {
+        Bearer::read(self.credentials.token_file.as_deref()?).err()
+    }
+
     #[cfg(feature = "tls")]
     fn with_tls(&self, endpoint: Endpoint) -> Result<Endpoint, String> {
         /// The size limit of a PEM file. A system's whole CA bundle has about 250 KB.

@@ -20,6 +20,7 @@ use tonic::Status;
 use tonic::transport::{Endpoint, Uri};
 
 use crate::address::{Calls, Proxy, reason};
+use crate::compat::CONNECTION_LOST;
 
 /// Interval between HTTP/2 pings that detect a dead proxy. Proxies allow at most one every 5 s.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
@@ -84,7 +85,7 @@ pub(crate) async fn open_guarded(proxy: &Proxy) -> Result<(Calls, SocketGuard), 
     let unused = Arc::new(Mutex::new(Some(socket)));
     let connector = tower::service_fn(move |_: Uri| {
         let socket = unused.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let lost = || io::Error::other("the session's connection was lost");
+        let lost = || io::Error::other(CONNECTION_LOST);
         std::future::ready(socket.ok_or_else(lost).and_then(Socket::into_stream))
     });
 

@@ -8,6 +8,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod clock;
+mod compat;
 #[doc(hidden)]
 pub mod dns;
 pub mod owner;

@@ -2,7 +2,7 @@
 //!
 //! rustls displays many errors as Rust identifiers, such as `Other(OtherError(CaUsedAsEndEntity))`.
 //! These functions work on that text, because the gRPC transport wraps the typed error in several
-//! layers, and the client's public connection error contains only a string.
+//! layers.
 
 /// The names of the TLS options of the program that reports an error.
 pub struct TlsOptionNames {
@@ -31,12 +31,97 @@ const PREFIXES: [&str; 6] = [
     "peer misbehaved: ",
 ];
 
-const UNTRUSTED: &str = "the certificate is not signed by a trusted CA";
-const IS_CA: &str = "a CA certificate is used as a server or client certificate";
-const OLD_VERSION: &str = "the certificate is not an X.509 version 3 certificate";
-const CERTIFICATE_REQUIRED: &str = "the server requires a client certificate";
-const REJECTED: &str = "the peer rejected the presented certificate";
-const NOT_TLS: &str = "the peer does not use TLS";
+/// The cause of a failed TLS connection.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TlsProblem {
+    Untrusted,
+    IsCa,
+    OldVersion,
+    WrongName,
+    CertificateRequired,
+    Rejected,
+    NotTls,
+    InvalidCertificate,
+    Other,
+}
+
+/// The descriptions that replace rustls identifiers.
+pub(crate) const DESCRIPTIONS: [(TlsProblem, &str); 6] = [
+    (TlsProblem::Untrusted, "the certificate is not signed by a trusted CA"),
+    (TlsProblem::IsCa, "a CA certificate is used as a server or client certificate"),
+    (TlsProblem::OldVersion, "the certificate is not an X.509 version 3 certificate"),
+    (TlsProblem::CertificateRequired, "the server requires a client certificate"),
+    (TlsProblem::Rejected, "the peer rejected the presented certificate"),
+    (TlsProblem::NotTls, "the peer does not use TLS"),
+];
+
+impl TlsProblem {
+    /// Classifies a message of the TLS library. Returns `None` if it contains no TLS error.
+    pub fn of(error: &str) -> Option<Self> {
+        if error.contains("certificate not valid for name") {
+            return Some(Self::WrongName);
+        }
+        if error.contains("tls handshake eof") {
+            return Some(Self::NotTls);
+        }
+
+        let (start, prefix) = next_prefix(error)?;
+        let (identifier, _) = split_identifier(&error[start + prefix.len()..]);
+        Some(Self::of_identifier(prefix, identifier))
+    }
+
+    fn of_identifier(prefix: &str, identifier: &str) -> Self {
+        match (prefix, identifier) {
+            // A signature is bad if a trusted CA has the issuer's name, but another key.
+            (INVALID_CERTIFICATE, "UnknownIssuer" | "BadSignature") => Self::Untrusted,
+            (INVALID_CERTIFICATE, "CaUsedAsEndEntity") => Self::IsCa,
+            (INVALID_CERTIFICATE, "UnsupportedCertVersion") => Self::OldVersion,
+            (INVALID_CERTIFICATE, _) => Self::InvalidCertificate,
+            (ALERT, "CertificateRequired") => Self::CertificateRequired,
+            (
+                ALERT,
+                "UnknownCA" | "BadCertificate" | "CertificateUnknown" | "CertificateExpired"
+                | "DecryptError",
+            ) => Self::Rejected,
+            (CORRUPT_MESSAGE, "InvalidContentType") => Self::NotTls,
+            _ => Self::Other,
+        }
+    }
+
+    /// Returns advice on how a client can fix the problem.
+    pub fn remedy(self, options: &TlsOptionNames) -> String {
+        let TlsOptionNames { ca, identity, server_name, plaintext_scheme } = options;
+
+        match self {
+            Self::Untrusted => {
+                format!("set {ca} to the CA certificate that signed the server's certificate")
+            }
+            Self::IsCa => "give the server a certificate with basicConstraints=CA:FALSE, which \
+                           `openssl req -x509` does not set by default"
+                .to_owned(),
+            Self::OldVersion => {
+                "reissue the certificate with a subjectAltName extension".to_owned()
+            }
+            Self::WrongName => format!(
+                "add the name to the certificate's subjectAltName, or set {server_name} to a name \
+                 that it lists"
+            ),
+            Self::CertificateRequired | Self::Rejected => {
+                format!("set {identity} to a valid certificate that the server trusts, and its key")
+            }
+            Self::NotTls => {
+                format!("if the server does not use TLS, use a {plaintext_scheme} address")
+            }
+            Self::InvalidCertificate => {
+                "renew or replace the server's certificate, and check this machine's clock"
+                    .to_owned()
+            }
+            Self::Other => "check the TLS settings of both sides".to_owned(),
+        }
+    }
+}
 
 /// Replaces the rustls identifiers in an error message with descriptions.
 pub fn describe(error: &str) -> String {
@@ -76,24 +161,15 @@ fn split_identifier(text: &str) -> (&str, &str) {
 }
 
 fn describe_identifier(prefix: &str, identifier: &str) -> String {
-    match (prefix, identifier) {
-        // A signature is bad if a trusted CA has the issuer's name, but another key.
-        (INVALID_CERTIFICATE, "UnknownIssuer" | "BadSignature") => UNTRUSTED.to_owned(),
-        (INVALID_CERTIFICATE, "CaUsedAsEndEntity") => IS_CA.to_owned(),
-        (INVALID_CERTIFICATE, "UnsupportedCertVersion") => OLD_VERSION.to_owned(),
-        (ALERT, "CertificateRequired") => CERTIFICATE_REQUIRED.to_owned(),
-        (
-            ALERT,
-            "UnknownCA" | "BadCertificate" | "CertificateUnknown" | "CertificateExpired"
-            | "DecryptError",
-        ) => {
-            format!("{REJECTED} ({})", words(identifier))
-        }
-        (CORRUPT_MESSAGE, "InvalidContentType") => NOT_TLS.to_owned(),
-        (INCONSISTENT_KEYS, "KeyMismatch") => {
-            "the private key does not belong to the certificate".to_owned()
-        }
-        _ => format!("{prefix}{}", words(identifier)),
+    if (prefix, identifier) == (INCONSISTENT_KEYS, "KeyMismatch") {
+        return "the private key does not belong to the certificate".to_owned();
+    }
+
+    let problem = TlsProblem::of_identifier(prefix, identifier);
+    match DESCRIPTIONS.iter().find(|(described, _)| *described == problem) {
+        Some((TlsProblem::Rejected, text)) => format!("{text} ({})", words(identifier)),
+        Some((_, text)) => (*text).to_owned(),
+        None => format!("{prefix}{}", words(identifier)),
     }
 }
 
@@ -126,35 +202,6 @@ fn without_name_types(mut text: String) -> String {
     text
 }
 
-/// Returns advice on how to fix a client's TLS error. `described` is the output of [`describe`].
-/// Returns `None` if it contains no TLS error.
-pub fn remedy(described: &str, options: &TlsOptionNames) -> Option<String> {
-    let TlsOptionNames { ca, identity, server_name, plaintext_scheme } = options;
-
-    Some(if described.contains(UNTRUSTED) {
-        format!("set {ca} to the CA certificate that signed the server's certificate")
-    } else if described.contains(IS_CA) {
-        "give the server a certificate with basicConstraints=CA:FALSE, which `openssl req -x509` does not set by default"
-            .to_owned()
-    } else if described.contains(OLD_VERSION) {
-        "reissue the certificate with a subjectAltName extension".to_owned()
-    } else if described.contains("certificate not valid for name") {
-        format!(
-            "add the name to the certificate's subjectAltName, or set {server_name} to a name that it lists"
-        )
-    } else if described.contains(CERTIFICATE_REQUIRED) || described.contains(REJECTED) {
-        format!("set {identity} to a valid certificate that the server trusts, and its key")
-    } else if described.contains(NOT_TLS) || described.contains("tls handshake eof") {
-        format!("if the server does not use TLS, use a {plaintext_scheme} address")
-    } else if described.contains(INVALID_CERTIFICATE) {
-        "renew or replace the server's certificate, and check this machine's clock".to_owned()
-    } else if PREFIXES.into_iter().any(|prefix| described.contains(prefix)) {
-        "check the TLS settings of both sides".to_owned()
-    } else {
-        return None;
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,28 +211,30 @@ mod tests {
         for (error, described) in [
             (
                 "a: invalid peer certificate: Other(OtherError(CaUsedAsEndEntity)); b",
-                format!("a: {IS_CA}; b"),
+                "a: a CA certificate is used as a server or client certificate; b",
             ),
             (
                 "a (invalid peer certificate: BadEncoding); b",
-                "a (invalid peer certificate: bad encoding); b".to_owned(),
+                "a (invalid peer certificate: bad encoding); b",
             ),
             (
                 "(invalid peer certificate: Other(OtherError(UnsupportedCertVersion)))",
-                format!("({OLD_VERSION})"),
+                "(the certificate is not an X.509 version 3 certificate)",
             ),
             (
                 "received fatal alert: UnknownCA: peer is incompatible: Tls12NotOffered",
-                format!("{REJECTED} (unknown ca): peer is incompatible: tls12 not offered"),
+                "the peer rejected the presented certificate (unknown ca): peer is incompatible: \
+                 tls12 not offered",
             ),
             (
                 r#"invalid peer certificate: certificate is only valid for DnsName("a") or IpAddress(::1)"#,
-                r#"invalid peer certificate: certificate is only valid for "a" or ::1"#.to_owned(),
+                r#"invalid peer certificate: certificate is only valid for "a" or ::1"#,
             ),
-            ("Connection refused (os error 111)", "Connection refused (os error 111)".to_owned()),
+            ("Connection refused (os error 111)", "Connection refused (os error 111)"),
         ] {
             assert_eq!(describe(error), described);
-            assert_eq!(describe(&described), described);
+            assert_eq!(describe(described), described);
+            assert_eq!(TlsProblem::decode(described), TlsProblem::of(error), "{error}");
         }
     }
 }

@@ -6,14 +6,13 @@
 use std::time::Duration;
 
 use redlockd::proto::acquire_response::Outcome;
-use redlockd::proto::{
-    AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse, TokenRequirement,
-};
+use redlockd::proto::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse};
 use redlockd_cli::CliError;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::Error;
+use crate::compat::without_token_advice;
 use crate::driver::runner::BenchRunner;
 use crate::rpc_client::{RpcClient, TonicClient};
 use crate::servers::{BenchServers, STARTUP_TIMEOUT};
@@ -80,16 +79,6 @@ fn is_temporary(status: &Status) -> bool {
             status.code(),
             Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted
         )
-}
-
-/// Removes the proxy's advice to do without a fencing token, which a load test always needs. That
-/// advice is the last sentence of its line.
-fn without_token_advice(status: Status) -> Status {
-    let advice = TokenRequirement::BestEffort.as_str_name();
-    let Some((before, after)) = status.message().split_once(advice) else { return status };
-    let problem = before.rsplit_once(". ").map_or(before, |(problem, _)| problem);
-    let diagnostics = after.find('\n').map_or("", |start| &after[start..]);
-    Status::new(status.code(), format!("{problem}{diagnostics}"))
 }
 
 fn explain(proxy: &ServerAddress, status: Status) -> Error {

@@ -19,7 +19,8 @@ use redlock_types::text::format_exact_duration;
 use redlock_types::{clock, text};
 use tokio::time::Instant;
 
-use super::{CliError, ExitCode, ServerOptions, connect_error};
+use super::{CliError, ExitCode, ServerOptions};
+use crate::compat::rename_hold_for;
 use crate::error::with_flag_names;
 use crate::lock_args::LockArgs;
 use crate::wait_notice::{self, AwaitedLock};
@@ -328,7 +329,7 @@ async fn connect_and_run(
     let awaited = args.awaited_lock();
     let client = wait_notice::during(client, awaited.report_outages(), is_silent);
     let client = match signals.interrupt(client).await {
-        Ok(client) => client.map_err(connect_error)?,
+        Ok(client) => client.map_err(|error| args.server.connect_error(error))?,
         Err(signal) => return Ok(killed_by(signal)),
     };
 
@@ -533,6 +534,11 @@ fn too_late(args: &RunArgs, timeout: Duration) -> CliError {
 }
 
 fn failure(error: &AcquireError) -> CliError {
+    failure_with_period_flag(error, Some("--at-most-every"))
+}
+
+/// Converts an error like [`failure`]. `flag` is the flag that has set the request's period, if any.
+fn failure_with_period_flag(error: &AcquireError, flag: Option<&str>) -> CliError {
     let code = match error {
         AcquireError::Invalid(_) => ExitCode::USAGE,
         AcquireError::Unavailable { .. } => ExitCode::UNAVAILABLE,
@@ -542,7 +548,7 @@ fn failure(error: &AcquireError) -> CliError {
         AcquireError::NotAllowed(_) => ExitCode::NOT_ALLOWED,
         _ => ExitCode::SOFTWARE,
     };
-    let text = with_flag_names(&error.to_string()).replace("hold_for:", "--at-most-every:");
+    let text = rename_hold_for(&with_flag_names(&error.to_string()), flag);
     CliError::new(code, text)
 }
 

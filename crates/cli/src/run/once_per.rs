@@ -18,7 +18,7 @@ use tokio::sync::OnceCell;
 
 use super::nested_invocation::{MAX_ENCLOSING_LOCKS, enclosing_lock_ids};
 use super::signals::Signals;
-use super::{RunArgs, failure};
+use super::{RunArgs, failure_with_period_flag};
 use crate::calendar::{Calendar, CalendarUnit, Period, now, parse_time_of_day, parse_time_zone};
 use crate::marker::{self, Marker, RunResult};
 use crate::{CliError, ExitCode, hold_lookup, output, unhold};
@@ -394,8 +394,7 @@ impl<'a> PeriodicJob<'a> {
     }
 
     fn marker_error(&self, error: &AcquireError) -> CliError {
-        let CliError { text, code, .. } = failure(error);
-        let text = text.replace("--at-most-every: ", "");
+        let CliError { text, code, .. } = failure_with_period_flag(error, None);
         let remedy = match code {
             ExitCode::NOT_ALLOWED => {
                 format!(" (the `lock` permission on \"{}@*\" covers every period)", self.args.name)

@@ -538,11 +538,11 @@ impl LockStateMachine {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let progress = &mut entry.progress;
 
-        // `SessionFailed` names the invalid field only at the start of its message.
         let is_about_period = if progress.uses_long_hold {
-            message.starts_with("mode")
+            crate::compat::rejects_field(&message, "mode")
         } else {
-            message.starts_with("ttl") && entry.options.first_ttl > entry.options.lock.ttl
+            crate::compat::rejects_field(&message, "ttl")
+                && entry.options.first_ttl > entry.options.lock.ttl
         };
 
         let error = match progress.rejection.take() {

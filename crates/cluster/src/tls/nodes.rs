@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
-use redlock_types::tls_error::{self, TlsOptionNames};
+use redlock_types::tls_error::{self, TlsOptionNames, TlsProblem};
 use rustls::{ClientConfig, RootCertStore};
 
 use super::validity::ValidityPeriod;
@@ -101,8 +101,8 @@ pub(crate) fn describe_io_error(error: &std::io::Error) -> Arc<str> {
         plaintext_scheme: "redis://",
     };
     let mut text = tls_error::describe(&error.to_string());
-    if let Some(remedy) = tls_error::remedy(&text, &KEYS) {
-        text = format!("{text}; {remedy}");
+    if let Some(problem) = TlsProblem::of(&error.to_string()) {
+        text = format!("{text}; {}", problem.remedy(&KEYS));
     }
 
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());

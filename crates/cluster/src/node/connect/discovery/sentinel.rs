@@ -298,7 +298,7 @@ fn parse_field<T: std::str::FromStr>(fields: &[String], name: &str) -> Option<T>
 
 /// Returns the strings of a Sentinel's reply.
 fn strings(reply: RespReply) -> Result<Vec<String>, String> {
-    let values = match reply.map_err(|error| explain(&OpenError::from_reply(&error)))? {
+    let values = match reply.map_err(|error| explain_reply(&error))? {
         RespValue::List(values) => values,
         value => vec![value],
     };
@@ -311,14 +311,20 @@ fn strings(reply: RespReply) -> Result<Vec<String>, String> {
     Ok(strings.collect())
 }
 
+/// Describes a server's error reply to a `SENTINEL` command.
+fn explain_reply(error: &str) -> String {
+    if error.contains("unknown command") {
+        return "the server is not a Sentinel".to_owned();
+    }
+    explain(&OpenError::from_reply(error))
+}
+
 /// Appends a suggested fix to an error message from a Sentinel.
 fn explain(error: &OpenError) -> String {
     if error.failure.step == ConnectionStep::Login {
         "the Sentinel refused the login; set nodes.sentinel_username and \
          nodes.sentinel_password_file"
             .into()
-    } else if error.message.contains("unknown command") {
-        "the server is not a Sentinel".to_owned()
     } else {
         error.to_string()
     }

@@ -1,0 +1,12 @@
+//! Decodes facts that a proxy's errors carry only as text.
+
+/// Returns whether an `UNAVAILABLE` error says that the nodes look new.
+pub(crate) fn needs_bootstrap(error: &str) -> bool {
+    error.contains("`redlockd bootstrap`")
+}
+
+/// Replaces the request field `hold_for` in an error with the `flag` that sets it, or removes it if
+/// no flag does.
+pub(crate) fn rename_hold_for(error: &str, flag: Option<&str>) -> String {
+    error.replace("hold_for: ", &flag.map(|flag| format!("{flag}: ")).unwrap_or_default())
+}
