@@ -20,11 +20,10 @@ use crate::json::{JsonObject, millis};
 use crate::output;
 use crate::settings::{SetNodesArgs, set_nodes};
 use crate::wall_time::wall_clock;
-use redlock_types::shared_reasons;
 use redlockd_format::counts::count;
 use redlockd_format::duration::{format_proto_duration, format_proto_offset, from_proto};
 use redlockd_format::health::{loss_history, state_name, summarize_nodes, word};
-use redlockd_format::settings;
+use redlockd_format::{node_problems, settings};
 
 /// Arguments of `redlockd nodes`.
 #[derive(Args, Debug)]
@@ -106,9 +105,7 @@ fn summary_text(response: &ListNodesResponse) -> String {
     let mut lines = vec![wrapped(&summary.sentence, 0)];
     lines.extend(summary.wrong.iter().map(|problem| list_item(problem)));
 
-    let standby = response.nodes.iter().filter(|node| node.standby);
-    let reasons = shared_reasons::lines(standby.map(|node| (&node.node, &node.detail)));
-    lines.extend(reasons.iter().map(|reason| list_item(reason)));
+    lines.extend(node_problems::standbys(response).iter().map(|standby| list_item(standby)));
 
     lines.extend(summary.step.map(|step| wrapped(&format!("Next step: {step}"), 0)));
     lines.join("\n")
@@ -309,7 +306,7 @@ mod tests {
             standby: true,
             recovering: false,
             evicted_ago: ms(7),
-            resumed_ago: None,
+            ..NodeStatus::default()
         };
         assert_json(
             node_json(&node),

@@ -23,6 +23,14 @@ pub fn format_proto_offset(offset: Option<prost_types::Duration>) -> String {
     format_clock_offset(seconds.saturating_mul(1_000_000).saturating_add((nanos / 1_000).into()))
 }
 
+/// Formats the shortest and the longest of `durations`, such as `48s to 50s`, or one of them if
+/// they look the same. Returns `None` if there is none.
+pub(crate) fn format_range(durations: impl Iterator<Item = Duration> + Clone) -> Option<String> {
+    let shortest = format_duration(durations.clone().min()?);
+    let longest = format_duration(durations.max()?);
+    Some(if shortest == longest { longest } else { format!("{shortest} to {longest}") })
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -3,49 +3,110 @@
 use std::time::Duration;
 
 use redlock_proto::{
-    GroupStatus, ListNodesResponse, NodeRole, NodeState, NodeStatus, OverviewResponse,
+    GroupStatus, ListNodesResponse, NodeRole, NodeState, NodeStatus, Outage, OutageCause,
+    OverviewResponse,
 };
 
 use super::counts::count;
 use super::duration::{format_duration, from_proto};
+use super::outages::Outages;
 
 /// The round-trip time from which Redis is reported as slow. Callers' deadlines are rarely shorter.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(100);
 
-/// The reason that a proxy gives for not being ready while it shuts down.
-///
-/// The text must match the `not_ready` entry that the coordinator produces.
-const SHUTTING_DOWN: &str = "shutting down";
-
-/// The words before a server's error, in a `not_ready` entry and in a node's `detail`.
-const REJECTS_WRITES: &str = " rejects writes: ";
-
-/// The code of the error that Redis returns when it has reached `maxmemory`.
-const OUT_OF_MEMORY: &str = "OOM ";
-
 /// Returns the headline. `nodes` is `None` if the client has no permission to list the nodes.
 pub(crate) fn headline(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
+    if let Some(outages) = Outages::of(overview) {
+        return describe_outages(&outages);
+    }
+
+    // An older proxy sends only text, which the summary lists below the headline.
     let OverviewResponse { not_ready, voting, quorum, groups_not_ready, .. } = overview;
-    let outage = if !not_ready.is_empty() {
-        format!("No locks are granted: {}.", causes(not_ready, nodes.is_some()))
-    } else if !groups_not_ready.is_empty() {
-        let groups = groups_not_ready.join("; ");
-        format!("Locks are granted, except in these node groups: {groups}.")
-    } else {
-        let listed = count(u64::from(overview.nodes), "node");
-        let votes = format!("{voting} of {listed} can vote (quorum: {quorum})");
-        let delay = nodes.and_then(describe_delay).unwrap_or_default();
-        return match nodes {
-            Some(nodes) if nodes.groups.len() > 1 => {
-                format!("Locks are granted. In the least healthy node group, {votes}.{delay}")
-            }
-            _ => format!("Locks are granted. {votes}.{delay}"),
-        };
+    if !not_ready.is_empty() {
+        return "No locks are granted.".to_owned();
+    }
+    if !groups_not_ready.is_empty() {
+        return "Locks are granted, except in some node groups.".to_owned();
+    }
+
+    let listed = count(u64::from(overview.nodes), "node");
+    let votes = format!("{voting} of {listed} can vote (quorum: {quorum})");
+    let delay = nodes.and_then(describe_delay).unwrap_or_default();
+    match nodes {
+        Some(nodes) if nodes.groups.len() > 1 => {
+            format!("Locks are granted. In the least healthy node group, {votes}.{delay}")
+        }
+        _ => format!("Locks are granted. {votes}.{delay}"),
+    }
+}
+
+fn describe_outages(outages: &Outages<'_>) -> String {
+    let first = outages.first;
+    let mut cause = describe_cause(first);
+    if first.cause() == OutageCause::ShuttingDown {
+        return format!("No locks are granted: {cause}.");
+    }
+
+    // Nothing more urgent follows a quarantine, so its end is also the end of its group's outage.
+    let ends_by_itself = matches!(first.cause(), OutageCause::DataLoss | OutageCause::ClockStep);
+    let mut period = String::new();
+    if outages.span_groups() {
+        cause = format!("in {}, {cause}", first.group);
+    } else if ends_by_itself && let Some(left) = from_proto(first.quorum_in) {
+        period = format!(" for another {}", format_duration(left));
+    }
+
+    let renewals = describe_renewals(outages);
+    match outages.name_groups(|_| true).filter(|_| outages.is_partial) {
+        Some(groups) => {
+            format!("Locks are granted, except in {groups}{period}: {cause}.{renewals}")
+        }
+        None => format!("No locks are granted{period}: {cause}.{renewals}"),
+    }
+}
+
+fn describe_cause(outage: &Outage) -> String {
+    let Outage { voting, quorum, nodes, affected_nodes, .. } = *outage;
+    let affected = match nodes {
+        1 => "the only node".to_owned(),
+        _ if affected_nodes == nodes => format!("all {nodes} nodes"),
+        _ => format!("{affected_nodes} of {nodes} nodes"),
     };
 
-    match renewals(overview, nodes) {
-        Some(renewals) => format!("{outage} {renewals}"),
-        None => outage,
+    match outage.cause() {
+        OutageCause::ShuttingDown => "this proxy is shutting down".to_owned(),
+        OutageCause::NoQuorum | OutageCause::Unspecified => {
+            let are = if quorum == 1 { "is" } else { "are" };
+            format!("{} can vote, {quorum} {are} needed", count(voting.into(), "node"))
+        }
+        OutageCause::OutOfMemory => "Redis is out of memory".to_owned(),
+        OutageCause::NotBootstrapped => {
+            "the cluster has not been bootstrapped, or has lost all its data".to_owned()
+        }
+        OutageCause::DataLoss => format!("{affected} may have lost locks"),
+        OutageCause::Evictions => format!("after evictions, {affected} may have lost locks"),
+        OutageCause::ClockStep => format!("the clock stepped forward on {affected}"),
+        OutageCause::CounterUnreachable => "the counter server is unreachable".to_owned(),
+        OutageCause::CounterRejectsWrites => "the counter server rejects writes".to_owned(),
+        OutageCause::CounterConflict => "other proxies use another counter server".to_owned(),
+        OutageCause::UnroutedPrefix => "the routing table lacks a configured prefix".to_owned(),
+    }
+}
+
+/// Returns a sentence with a leading space that states whether held leases can be renewed.
+fn describe_renewals(outages: &Outages<'_>) -> String {
+    // A new cluster has no leases.
+    if outages.first.cause() == OutageCause::NotBootstrapped {
+        return String::new();
+    }
+
+    match outages.name_groups(|outage| !outage.can_renew) {
+        None => " Held leases can still be renewed.".to_owned(),
+        Some(groups) if outages.span_groups() => {
+            format!(" This proxy cannot renew leases in {groups}.")
+        }
+        Some(_) if outages.is_partial => " This proxy cannot renew that group's leases.".to_owned(),
+        Some(_) => " This proxy cannot renew leases.".to_owned(),
     }
 }
 
@@ -82,13 +143,14 @@ pub(crate) fn readiness_of(nodes: &ListNodesResponse) -> OverviewResponse {
     let weakest = groups.iter().find(|group| (group.voting, group.quorum) == (voting, quorum));
     let listed = weakest.map_or(voting, |group| group.nodes);
     let mut overview = OverviewResponse { voting, quorum, nodes: listed, ..Default::default() };
+    overview.outages.clone_from(&nodes.outages);
 
     let failed = Vec::from_iter(groups.iter().filter(|group| !group.not_ready.is_empty()));
     for group in &failed {
         if failed.len() == groups.len() {
             overview.not_ready.extend_from_slice(&group.not_ready);
         } else {
-            let reasons = causes(&group.not_ready, true);
+            let reasons = group.not_ready.join("; ");
             overview.groups_not_ready.push(format!("{}: {reasons}", group.name));
         }
     }
@@ -114,59 +176,4 @@ fn groups_of(nodes: &ListNodesResponse) -> Vec<GroupStatus> {
 
     let nodes = lock_nodes.len() as u32;
     vec![GroupStatus { voting, quorum, nodes, not_ready, ..GroupStatus::default() }]
-}
-
-/// Joins the distinct reasons. Omits a server's error if the summary lists it with its nodes.
-fn causes(reasons: &[String], lists_nodes: bool) -> String {
-    let mut causes = Vec::new();
-    for reason in reasons {
-        let cause = match reason.split_once(REJECTS_WRITES) {
-            Some((_, error)) if lists_nodes && error.contains(OUT_OF_MEMORY) => {
-                "Redis is out of memory"
-            }
-            Some(_) if lists_nodes => "Redis rejects writes",
-            _ => reason.trim_end_matches('.'),
-        };
-        if !causes.contains(&cause) {
-            causes.push(cause);
-        }
-    }
-    causes.join("; ")
-}
-
-/// Returns the sentence that states whether held leases can be renewed, or `None` if that is
-/// unknown. A renewal needs a quorum, but neither free memory nor the fencing counter.
-fn renewals(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> Option<String> {
-    const RENEWED: &str = "Held leases can still be renewed";
-    if is_shutting_down(overview) {
-        return None;
-    }
-    if overview.voting >= overview.quorum {
-        return Some(format!("{RENEWED}."));
-    }
-
-    let nodes = nodes?;
-    let groups = groups_of(nodes);
-    let failed = groups.iter().filter(|group| !can_renew(group, &nodes.nodes));
-    let names = Vec::from_iter(failed.map(|group| &*group.name));
-    Some(match names.len() {
-        0 => format!("{RENEWED}."),
-        count if count == groups.len() => "Held leases cannot be renewed at this proxy.".to_owned(),
-        _ => format!("{RENEWED}, except in these node groups: {}.", names.join(", ")),
-    })
-}
-
-fn can_renew(group: &GroupStatus, servers: &[NodeStatus]) -> bool {
-    let nodes = servers.iter().filter(|it| it.group == group.name && it.role() == NodeRole::Lock);
-    group.voting as usize + nodes.filter(|node| is_full(node)).count() >= group.quorum as usize
-}
-
-/// Returns whether a lack of memory is the only fault of a server.
-pub(crate) fn is_full(server: &NodeStatus) -> bool {
-    let error = server.detail.split_once(REJECTS_WRITES).map(|(_, error)| error);
-    server.state() == NodeState::Unfit && error.is_some_and(|error| error.contains(OUT_OF_MEMORY))
-}
-
-pub(crate) fn is_shutting_down(overview: &OverviewResponse) -> bool {
-    overview.not_ready.iter().any(|why| why == SHUTTING_DOWN)
 }

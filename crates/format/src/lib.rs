@@ -20,6 +20,10 @@ pub mod history;
 pub mod holder;
 #[doc(hidden)]
 pub mod lock_tables;
+mod next_step;
+#[doc(hidden)]
+pub mod node_problems;
+mod outages;
 pub mod settings;
 
 /// Formats the UTC time at which `left` will have passed, such as `2026-12-22T03:00:00Z`.

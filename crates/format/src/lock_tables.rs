@@ -2,6 +2,8 @@
 
 use redlock_proto::{HeldLock, OverviewResponse};
 
+use super::counts::lock_count_summary;
+
 /// The locks of an overview, divided so that finished jobs do not hide a stuck one.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -27,5 +29,21 @@ impl LockTables {
             table.push(lock.clone());
         }
         Self { leases, holds }
+    }
+
+    /// States how many locks exist and, if some are holds, how they divide between the tables.
+    pub fn count_summary(&self, overview: &OverviewResponse) -> String {
+        let total = lock_count_summary(overview);
+        let (leases, holds) = (self.leases.len() as u64, self.holds.len() as u64);
+        if leases == 0 || holds == 0 {
+            return total;
+        }
+        if leases + holds != overview.locks {
+            return format!("{total} That includes holds.");
+        }
+
+        let in_use = if leases == 1 { "is in use" } else { "are in use" };
+        let are_holds = if holds == 1 { "is a hold" } else { "are holds" };
+        format!("{total} {leases} {in_use}, and {holds} {are_holds}.")
     }
 }

@@ -3398,6 +3398,41 @@ pub struct ListNodesResponse {
     /// Reason why the proxy has rejected its changed configuration or password file. Empty if it has not.
     #[prost(string, tag = "9")]
     pub rejected_config: ::prost::alloc::string::String,
+    /// Causes of the groups' `not_ready` reasons, as in `OverviewResponse.outages`.
+    #[prost(message, repeated, tag = "10")]
+    pub outages: ::prost::alloc::vec::Vec<Outage>,
+}
+/// A condition that keeps a node group from granting locks. A group can have several.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Outage {
+    /// Name of the node group.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Cause of the outage. Show `reasons` instead if the value is unknown.
+    #[prost(enumeration = "OutageCause", tag = "2")]
+    pub cause: i32,
+    /// Description for people: this outage's part of `GroupStatus.not_ready`.
+    #[prost(string, repeated, tag = "3")]
+    pub reasons: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of nodes that can currently vote.
+    #[prost(uint32, tag = "4")]
+    pub voting: u32,
+    /// Number of votes required for a grant.
+    #[prost(uint32, tag = "5")]
+    pub quorum: u32,
+    /// Number of nodes in the stored node list.
+    #[prost(uint32, tag = "6")]
+    pub nodes: u32,
+    /// Number of lock nodes that cannot vote because of `cause`.
+    #[prost(uint32, tag = "7")]
+    pub affected_nodes: u32,
+    /// Time until enough quarantines have ended for a quorum. Absent if waiting restores no quorum, or
+    /// if the time is not known yet.
+    #[prost(message, optional, tag = "8")]
+    pub quorum_in: ::core::option::Option<::prost_types::Duration>,
+    /// Whether this proxy can still renew the group's leases.
+    #[prost(bool, tag = "9")]
+    pub can_renew: bool,
 }
 /// Status of one Redis server.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3474,6 +3509,13 @@ pub struct NodeStatus {
     /// locks then. Absent if this proxy has observed no such resumption.
     #[prost(message, optional, tag = "22")]
     pub resumed_ago: ::core::option::Option<::prost_types::Duration>,
+    /// Cause of `state`. Programs should use this, because the wording of `detail` can change.
+    #[prost(enumeration = "NodeCause", tag = "23")]
+    pub cause: i32,
+    /// Like `detail`, but without the state and the remaining time, so that servers with the same
+    /// problem have the same text. Empty if `cause` is unspecified.
+    #[prost(string, tag = "24")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// Request for a summary of the held locks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3559,6 +3601,10 @@ pub struct OverviewResponse {
     /// Up to 20 locks that only a hold keeps locked, such as those of finished jobs, oldest first.
     #[prost(message, repeated, tag = "19")]
     pub oldest_holds: ::prost::alloc::vec::Vec<HeldLock>,
+    /// Causes of `not_ready` and `groups_not_ready`. Programs should use these, because the wording of
+    /// the reasons can change. Always empty before version 0.1.9.
+    #[prost(message, repeated, tag = "20")]
+    pub outages: ::prost::alloc::vec::Vec<Outage>,
 }
 /// A lease that has not been renewed and may expire soon.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3822,6 +3868,76 @@ impl HistoryEventKind {
         }
     }
 }
+/// Cause of an outage. Later versions may add values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OutageCause {
+    /// Never sent.
+    Unspecified = 0,
+    /// The proxy is shutting down.
+    ShuttingDown = 1,
+    /// Too few nodes can vote, and none of the next five causes explains that alone.
+    NoQuorum = 2,
+    /// A quorum needs nodes that are out of memory.
+    OutOfMemory = 3,
+    /// A quorum needs nodes that are empty and show no sign of earlier use.
+    NotBootstrapped = 4,
+    /// A quorum needs nodes that are quarantined because they may have lost locks.
+    DataLoss = 5,
+    /// Like OUTAGE_CAUSE_DATA_LOSS, but a node has evicted keys recently. Each further eviction
+    /// restarts its quarantine.
+    Evictions = 6,
+    /// A quorum needs nodes that are quarantined because their clocks stepped forward.
+    ClockStep = 7,
+    /// The counter server does not respond.
+    CounterUnreachable = 8,
+    /// The counter server rejects writes.
+    CounterRejectsWrites = 9,
+    /// Other proxies use another counter server.
+    CounterConflict = 10,
+    /// The routing table lacks a prefix that the proxy's configuration assigns to the group.
+    UnroutedPrefix = 11,
+}
+impl OutageCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "OUTAGE_CAUSE_UNSPECIFIED",
+            Self::ShuttingDown => "OUTAGE_CAUSE_SHUTTING_DOWN",
+            Self::NoQuorum => "OUTAGE_CAUSE_NO_QUORUM",
+            Self::OutOfMemory => "OUTAGE_CAUSE_OUT_OF_MEMORY",
+            Self::NotBootstrapped => "OUTAGE_CAUSE_NOT_BOOTSTRAPPED",
+            Self::DataLoss => "OUTAGE_CAUSE_DATA_LOSS",
+            Self::Evictions => "OUTAGE_CAUSE_EVICTIONS",
+            Self::ClockStep => "OUTAGE_CAUSE_CLOCK_STEP",
+            Self::CounterUnreachable => "OUTAGE_CAUSE_COUNTER_UNREACHABLE",
+            Self::CounterRejectsWrites => "OUTAGE_CAUSE_COUNTER_REJECTS_WRITES",
+            Self::CounterConflict => "OUTAGE_CAUSE_COUNTER_CONFLICT",
+            Self::UnroutedPrefix => "OUTAGE_CAUSE_UNROUTED_PREFIX",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "OUTAGE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "OUTAGE_CAUSE_SHUTTING_DOWN" => Some(Self::ShuttingDown),
+            "OUTAGE_CAUSE_NO_QUORUM" => Some(Self::NoQuorum),
+            "OUTAGE_CAUSE_OUT_OF_MEMORY" => Some(Self::OutOfMemory),
+            "OUTAGE_CAUSE_NOT_BOOTSTRAPPED" => Some(Self::NotBootstrapped),
+            "OUTAGE_CAUSE_DATA_LOSS" => Some(Self::DataLoss),
+            "OUTAGE_CAUSE_EVICTIONS" => Some(Self::Evictions),
+            "OUTAGE_CAUSE_CLOCK_STEP" => Some(Self::ClockStep),
+            "OUTAGE_CAUSE_COUNTER_UNREACHABLE" => Some(Self::CounterUnreachable),
+            "OUTAGE_CAUSE_COUNTER_REJECTS_WRITES" => Some(Self::CounterRejectsWrites),
+            "OUTAGE_CAUSE_COUNTER_CONFLICT" => Some(Self::CounterConflict),
+            "OUTAGE_CAUSE_UNROUTED_PREFIX" => Some(Self::UnroutedPrefix),
+            _ => None,
+        }
+    }
+}
 /// Role of a Redis server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -3902,6 +4018,59 @@ impl NodeState {
             "NODE_STATE_UNFIT" => Some(Self::Unfit),
             "NODE_STATE_SUSPENDED" => Some(Self::Suspended),
             "NODE_STATE_QUARANTINED" => Some(Self::Quarantined),
+            _ => None,
+        }
+    }
+}
+/// Cause of a Redis server's state. Later versions may add values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum NodeCause {
+    /// The server is up, or the proxy is older than 0.1.9.
+    Unspecified = 0,
+    /// No other value applies. `reason` describes the cause.
+    Other = 1,
+    /// The server has not responded in time. It may be hung, or the network may drop packets.
+    Timeout = 2,
+    /// The server's only fault is that it rejects writes because it has reached `maxmemory`.
+    OutOfMemory = 3,
+    /// The node is empty, and the cluster shows no sign of earlier use.
+    NotBootstrapped = 4,
+    /// The node may have lost locks, and cannot be resynced.
+    DataLoss = 5,
+    /// The node's clock stepped forward, so leases may have expired early.
+    ClockStep = 6,
+    /// The server has replaced an old server that may still grant locks.
+    OldServer = 7,
+}
+impl NodeCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "NODE_CAUSE_UNSPECIFIED",
+            Self::Other => "NODE_CAUSE_OTHER",
+            Self::Timeout => "NODE_CAUSE_TIMEOUT",
+            Self::OutOfMemory => "NODE_CAUSE_OUT_OF_MEMORY",
+            Self::NotBootstrapped => "NODE_CAUSE_NOT_BOOTSTRAPPED",
+            Self::DataLoss => "NODE_CAUSE_DATA_LOSS",
+            Self::ClockStep => "NODE_CAUSE_CLOCK_STEP",
+            Self::OldServer => "NODE_CAUSE_OLD_SERVER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NODE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "NODE_CAUSE_OTHER" => Some(Self::Other),
+            "NODE_CAUSE_TIMEOUT" => Some(Self::Timeout),
+            "NODE_CAUSE_OUT_OF_MEMORY" => Some(Self::OutOfMemory),
+            "NODE_CAUSE_NOT_BOOTSTRAPPED" => Some(Self::NotBootstrapped),
+            "NODE_CAUSE_DATA_LOSS" => Some(Self::DataLoss),
+            "NODE_CAUSE_CLOCK_STEP" => Some(Self::ClockStep),
+            "NODE_CAUSE_OLD_SERVER" => Some(Self::OldServer),
             _ => None,
         }
     }

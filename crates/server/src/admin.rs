@@ -17,7 +17,7 @@ use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::task::spawn_boxed;
 use redlockd_engine::admission::permissions::Permission;
-use redlockd_format::health::condition;
+use redlockd_format::node_problems::{condition, timed_state};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -202,7 +202,8 @@ fn append_node_states(text: &mut String, groups: &NodeGroupRouter) {
 
         append_lock_nodes(text, &group.nodes());
         if let Some(fence) = group.fence() {
-            text.push_str(&format!("fence {}: {}\n", fence.address, describe(&fence)));
+            let fence = node_status(fence, NodeRole::Fence);
+            text.push_str(&format!("fence {}: {}\n", fence.node, condition(&[&fence])));
         }
     }
 }
@@ -210,24 +211,18 @@ fn append_node_states(text: &mut String, groups: &NodeGroupRouter) {
 /// Appends one line per node, so that a script can count states. Nodes that share a reason are
 /// adjacent, and the reason follows them on an indented line.
 fn append_lock_nodes(text: &mut String, nodes: &[ServerStatusSnapshot]) {
-    let conditions = Vec::from_iter(nodes.iter().map(|node| (&node.address, describe(node))));
+    let nodes = Vec::from_iter(nodes.iter().map(|node| node_status(node.clone(), NodeRole::Lock)));
 
-    for shared in shared_reasons::group(conditions.clone()) {
-        let reason = shared.reason.split_once(": ").filter(|_| shared.positions.len() > 1);
-        for (address, condition) in shared.positions.iter().map(|node| &conditions[*node]) {
-            let shown = match condition.split_once(": ") {
-                Some((state, _)) if reason.is_some() => state,
-                _ => condition,
-            };
-            text.push_str(&format!("node {address}: {shown}\n"));
+    for shared in shared_reasons::group(nodes.iter().map(|node| (&node.node, &node.reason))) {
+        let count = shared.positions.len();
+        let is_shared = count > 1 && !shared.reason.is_empty();
+        for node in shared.positions.iter().map(|position| &nodes[*position]) {
+            let shown = if is_shared { timed_state(&[node]) } else { condition(&[node]) };
+            text.push_str(&format!("node {}: {shown}\n", node.node));
         }
 
-        if let Some((_, reason)) = reason {
-            text.push_str(&format!("  these {} nodes: {reason}\n", shared.positions.len()));
+        if is_shared {
+            text.push_str(&format!("  these {count} nodes: {}\n", shared.reason));
         }
     }
-}
-
-fn describe(server: &ServerStatusSnapshot) -> String {
-    condition(&node_status(server.clone(), NodeRole::Unspecified))
 }

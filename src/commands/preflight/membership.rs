@@ -66,6 +66,9 @@ impl StoredMembership {
         }
         view.review();
 
+        let quarantines = (0..refusals.len()).filter_map(|node| view.vote_status(node, NOW).left());
+        let longest_quarantine = quarantines.max().unwrap_or_default();
+
         let mut markers = Vec::new();
         for (node, refusal) in refusals.iter().enumerate() {
             let status = match refusal {
@@ -74,7 +77,7 @@ impl StoredMembership {
                     MembershipStatus::Joining(error.to_string())
                 }
                 Some(error) => MembershipStatus::Foreign(error.to_string()),
-                None => marker(&view, node, observed[node]),
+                None => marker(&view, node, observed[node], longest_quarantine),
             };
             markers.push(status);
         }
@@ -192,6 +195,7 @@ fn marker(
     view: &MembershipView,
     node: usize,
     observed: Option<&ObservedServerState>,
+    longest_quarantine: Duration,
 ) -> MembershipStatus {
     // The `settings` finding covers these cases.
     if view.is_standby(node) || view.has_policy_conflict() {
@@ -207,15 +211,14 @@ fn marker(
 
     match view.vote_status(node, NOW) {
         // A block can end by itself, so it must not prevent a start.
-        VoteStatus::Foreign(why) if view.blocked_message(node).is_none() => {
-            // A finding has its own label.
-            MembershipStatus::Foreign(why.trim_start_matches("unfit: ").to_owned())
+        status @ VoteStatus::Foreign(_) if view.blocked_message(node).is_none() => {
+            MembershipStatus::Foreign(status.reason("NODE"))
         }
         VoteStatus::Votes
         | VoteStatus::Unread
         | VoteStatus::Raising
         | VoteStatus::Listing
         | VoteStatus::Elsewhere => MembershipStatus::Member,
-        status => MembershipStatus::Joining(status.to_string()),
+        status => MembershipStatus::Joining(status.with_shared_end(longest_quarantine).to_string()),
     }
 }

@@ -163,19 +163,11 @@ pub(super) fn finding_lines<'a>(
     findings: impl IntoIterator<Item = &'a PreflightFinding>,
 ) -> Vec<String> {
     let findings = Vec::from_iter(findings);
-    let texts = findings.iter().map(|finding| {
-        let without_node = PreflightFinding { node: "".into(), ..(*finding).clone() };
-        (&finding.node, without_node.to_string())
-    });
+    let keys = findings.iter().map(|it| (it.name, it.severity, &it.value, &it.advice));
 
-    let lines = shared_reasons::group(texts).into_iter().map(|shared| {
-        // A finding's text starts with its severity and name, which contain no colon.
-        match shared.reason.split_once(':') {
-            Some((name, rest)) if !shared.nodes.is_empty() => {
-                format!("{name} {}:{rest}", shared.nodes)
-            }
-            _ => shared.reason,
-        }
+    let lines = shared_reasons::positions_by_key(keys).into_iter().map(|positions| {
+        let nodes = shared_reasons::list_once(positions.iter().map(|at| &*findings[*at].node));
+        PreflightFinding { node: nodes.into(), ..findings[positions[0]].clone() }.to_string()
     });
     lines.collect()
 }

@@ -74,7 +74,80 @@ async fn full_nodes_renew_leases_and_stopped_nodes_do_not() {
     wait_for_outage(&proxy, "Redis is out of memory", RENEWED).await;
 
     cluster.nodes[..2].iter_mut().for_each(Redis::kill);
-    wait_for_outage(&proxy, " down: ", "Held leases cannot be renewed").await;
+    wait_for_outage(&proxy, " down: ", "This proxy cannot renew leases").await;
+}
+
+/// Waits until `nodes`, `top` and the status page all contain `headline` and begin `step`.
+async fn wait_for_advice(proxy: &Proxy, headline: &str, step: &str) {
+    for command in ["nodes", "top"] {
+        until(&format!("`{command}` to advise: {step}"), || async {
+            let text = Vec::from_iter(run(proxy, &[command]).stdout.split_whitespace()).join(" ");
+            (text.contains(headline) && text.contains(&format!("Next step: {step}"))).then_some(())
+        })
+        .await;
+    }
+
+    until(&format!("the status page to advise: {step}"), || async {
+        let page = proxy.http_get("/index.json").await.1;
+        (page.contains(headline) && page.contains(&format!(r#""first_step":"{step}"#)))
+            .then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_forgotten_bootstrap_is_told_from_a_data_loss() {
+    let mut cluster = Deployment::nodes(3).patient().without_bootstrap();
+    let proxy = cluster.proxy().spawn().await;
+    let bootstrap = "If the cluster is new, run `redlockd bootstrap`";
+    wait_for_advice(&proxy, "has not been bootstrapped", bootstrap).await;
+    assert_contains(&proxy.http_get("/readyz").await.1, &["`redlockd bootstrap`"]);
+
+    cluster.proxy().bootstrap().await;
+    proxy.wait_for_all_nodes().await;
+    cluster.nodes.iter_mut().for_each(Redis::kill);
+    cluster.nodes.iter_mut().for_each(Redis::restart_empty);
+    let wait = "Wait, or run `redlockd nodes end-quarantine`";
+    wait_for_advice(&proxy, "all 3 nodes may have lost locks", wait).await;
+}
+
+#[tokio::test]
+async fn a_hung_server_is_told_from_a_stopped_one() {
+    let Deployment { mut cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let headline = "0 nodes can vote, 1 is needed";
+
+    cluster.nodes[0].pause();
+    wait_for_advice(&proxy, headline, "Check the network to ").await;
+
+    cluster.nodes[0].kill();
+    wait_for_advice(&proxy, headline, "Start the Redis server at ").await;
+}
+
+#[tokio::test]
+async fn a_missing_credential_file_is_not_blamed_on_the_proxy() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let directory = tempfile::tempdir().unwrap();
+    let missing = directory.path().join("missing");
+    let missing = missing.to_str().unwrap();
+    let secure = format!("https://{}", deployment.proxy.grpc);
+
+    let assert_blames_file = |command: &[&str], server: &str, flags: &[&str]| {
+        let mut process = redlockd();
+        process.args([command[0], "--server", server]).args(flags).args(&command[1..]);
+        let CommandOutput { code, stderr, .. } = process.output().unwrap().into();
+
+        assert_eq!(code, 69, "{command:?}: {stderr}");
+        assert_contains(&stderr, &[missing, flags[0]]);
+        assert!(!stderr.contains("proxy"), "{command:?}: {stderr}");
+    };
+
+    let plain = deployment.proxy.url();
+    for command in [&["whoami"][..], &["get", "a"], &["history"]] {
+        assert_blames_file(command, &plain, &["--token-file", missing]);
+        assert_blames_file(command, &secure, &["--ca-file", missing]);
+        assert_blames_file(command, &secure, &["--key-file", missing, "--cert-file", missing]);
+    }
+    assert_blames_file(&["run", "a", "--", "true"], &plain, &["--token-file", missing]);
 }
 
 /// Asserts that each command refuses the servers, and states `remedy` once and before any other.

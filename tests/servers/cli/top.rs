@@ -37,6 +37,15 @@ fn record_screen(mut screen: File) -> Arc<Mutex<String>> {
 }
 
 #[tokio::test]
+async fn top_rejects_json_output() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+
+    let output = run(&deployment.proxy, &["top", "-o", "json"]);
+    assert_eq!((output.code, &*output.stdout), (64, ""));
+    assert_contains(&output.stderr, &["no JSON output", "redlockd nodes"]);
+}
+
+#[tokio::test]
 async fn top_prints_once_without_colours_when_piped() {
     let deployment = Deployment::nodes(3).patient().start().await;
     let proxy = &deployment.proxy;

@@ -441,8 +441,8 @@ async fn waiter_counts_include_all_proxies() {
     }
 
     for (path, text) in [
-        ("/", ", 71 clients waiting<"),
-        ("/locks", ", 71 clients waiting<"),
+        ("/", ">71 clients waiting<"),
+        ("/locks", ">71 clients waiting<"),
         ("/lock?name=a", "first of 71 waiting"),
     ] {
         wait_for_page(&proxies[0], path, text).await;

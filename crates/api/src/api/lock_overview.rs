@@ -12,6 +12,7 @@ use redlockd_engine::lease::OwnerLabel;
 use super::convert;
 use super::error::ApiError;
 use super::handle::{Api, RequestContext};
+use super::outages;
 use super::overview_cache::{MAX_VIEWS, OverviewFilter, OverviewSnapshot};
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::LimitedResource;
@@ -125,18 +126,6 @@ impl Api {
         }
     }
 
-    /// Lists the node groups that cannot grant locks, each with its reasons.
-    ///
-    /// The list is empty if the proxy as a whole is not ready.
-    fn groups_not_ready(&self) -> Vec<String> {
-        let is_ready = self.coordinator.ready().is_ok();
-        let problems = self.coordinator.problems().into_iter();
-        if !is_ready {
-            return Vec::new();
-        }
-        problems.map(|(group, reasons)| format!("{group}: {}", reasons.join("; "))).collect()
-    }
-
     async fn overview_response(
         &self,
         view: &OverviewFilter,
@@ -149,8 +138,6 @@ impl Api {
         let needed = quorum.size() as u32;
         let nodes = quorum.listed() as u32;
         let mut response = proto::OverviewResponse {
-            not_ready: self.coordinator.ready().err().unwrap_or_default(),
-            groups_not_ready: self.groups_not_ready(),
             voting,
             quorum: needed,
             nodes,
@@ -158,7 +145,7 @@ impl Api {
             proxy: self.proxy_name().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             unfinished: true,
-            ..proto::OverviewResponse::default()
+            ..outages::overview(&self.coordinator)
         };
 
         let at_risk = self.sessions.at_risk().into_iter().filter(|lease| {

@@ -34,6 +34,7 @@ mod multi_key;
 mod node_diagnostics;
 mod node_groups;
 pub mod operators;
+mod outages;
 mod overview_cache;
 pub mod page_token;
 mod renew_batch;

@@ -22,6 +22,7 @@ use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
 use super::handle::{Api, RequestContext};
 use super::operators::node_status;
+use super::outages;
 use super::settings::{check_reason, stored_settings};
 use super::unavailable_cause::UnavailableCause;
 use crate::admission::LimitedResource;
@@ -33,9 +34,12 @@ use crate::proto::{self, proto_duration};
 pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
     let mut nodes = Vec::new();
     let mut statuses = Vec::new();
+    let mut all_outages = Vec::new();
     for group in groups.iter() {
+        let outages = outages::of_group(groups, group);
         nodes.extend(server_statuses(groups, group));
-        statuses.push(group_status(groups, group));
+        statuses.push(group_status(group, &outages));
+        all_outages.extend(outages);
     }
 
     let weakest = groups.weakest();
@@ -47,6 +51,7 @@ pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
         routes: groups.routes().iter().map(|(prefix, place)| route(prefix, place)).collect(),
         rejected_config: groups.rejected_config().unwrap_or_default(),
         unoptimized_build: !IS_OPTIMIZED,
+        outages: all_outages,
     }
 }
 
@@ -75,14 +80,14 @@ fn server_statuses(groups: &NodeGroupRouter, group: &NodeGroup) -> Vec<proto::No
     nodes
 }
 
-fn group_status(groups: &NodeGroupRouter, group: &NodeGroup) -> proto::GroupStatus {
+fn group_status(group: &NodeGroup, outages: &[proto::Outage]) -> proto::GroupStatus {
     proto::GroupStatus {
         name: group.name.to_string(),
         // These counts are at most `MAX_NODES`, so the casts cannot truncate.
         quorum: group.quorum().size() as u32,
         voting: group.voting() as u32,
         nodes: group.quorum().listed() as u32,
-        not_ready: groups.group_problems(group),
+        not_ready: outages::reasons(outages),
         settings: group.stored_settings().map(|settings| stored_settings(&settings, group)),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prost_types::Duration as ProtoDuration;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome, RevokedLease};
-use redlockd_cluster::coordinator::{ServerHealth, ServerStatusSnapshot};
+use redlockd_cluster::coordinator::{ServerCause, ServerHealth, ServerStatusSnapshot};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::node::link::operation_queue::Reachability;
 use redlockd_engine::admission::permissions::Permission;
@@ -220,6 +220,8 @@ fn identity(known: Result<Option<Arc<Identity>>, AuthenticationError>) -> proto:
 #[doc(hidden)]
 pub fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -> proto::NodeStatus {
     let (condition, detail) = server.condition();
+    let cause = server.cause().map_or(proto::NodeCause::Unspecified, node_cause);
+    let reason = server.reason();
     let ServerStatusSnapshot { address, status } = server;
     let state = match condition {
         ServerHealth::Up => proto::NodeState::Up,
@@ -265,6 +267,20 @@ pub fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -> proto
         standby,
         evicted_ago: None,
         resumed_ago: None,
+        cause: cause.into(),
+        reason,
+    }
+}
+
+fn node_cause(cause: ServerCause) -> proto::NodeCause {
+    match cause {
+        ServerCause::Timeout => proto::NodeCause::Timeout,
+        ServerCause::OutOfMemory => proto::NodeCause::OutOfMemory,
+        ServerCause::NotBootstrapped => proto::NodeCause::NotBootstrapped,
+        ServerCause::DataLoss => proto::NodeCause::DataLoss,
+        ServerCause::ClockStep => proto::NodeCause::ClockStep,
+        ServerCause::OldServer => proto::NodeCause::OldServer,
+        ServerCause::Other => proto::NodeCause::Other,
     }
 }
 

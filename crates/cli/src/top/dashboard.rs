@@ -9,7 +9,6 @@ use redlock_types::text::{self, format_latency};
 
 use crate::table::{Alignment, Table, wrapped_to};
 use crate::text_width::truncate;
-use redlockd_format::counts::lock_count_summary;
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::health::{
     HealthLevel, cluster_label, failing_nodes_first, state_name, summarize_health,
@@ -111,7 +110,7 @@ impl Dashboard {
             self.wrapped(LineStyle::Plain, problem);
         }
         if let Some(step) = &health.step {
-            self.wrapped(LineStyle::Plain, &format!("Next step: {}", step.replace('`', "\"")));
+            self.wrapped(LineStyle::Plain, &format!("Next step: {step}"));
         }
     }
 
@@ -130,15 +129,19 @@ impl Dashboard {
         self.table(&lock_columns, ["WAIT QUEUE", "FIRST WAITER", "WAITED"], queues);
 
         self.gap();
-        self.wrapped(LineStyle::Plain, &lock_count_summary(overview));
+        let tables = LockTables::new(overview);
+        self.wrapped(LineStyle::Plain, &tables.count_summary(overview));
 
-        let LockTables { leases, holds, .. } = LockTables::new(overview);
+        let LockTables { leases, holds, .. } = tables;
         // Very recent leases have no recorded age yet.
         if overview.longest_held.is_empty() {
             self.table(&lock_columns, ["LOCK", "HELD BY", "TIME LEFT"], leases.iter().map(held));
         } else {
-            let longest = overview.longest_held.iter().map(long_held);
-            self.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], longest);
+            self.table(
+                &lock_columns,
+                ["LOCK", "HELD BY", "HELD FOR"],
+                leases.iter().map(long_held),
+            );
         }
 
         self.table(&[smaller, larger], ["HOLD", "SET BY", "ENDS IN"], holds.iter().map(hold));
@@ -331,6 +334,16 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("20 locks.") && text.contains("app@web-3 "), "{text}");
+    }
+
+    #[test]
+    fn a_recent_lease_is_listed_below_older_ones() {
+        let lock = |name: &str| HeldLock { name: name.to_owned(), ..HeldLock::default() };
+        let (first, longest_held) = (vec![lock("recent"), lock("stuck")], vec![lock("stuck")]);
+        let overview = OverviewResponse { locks: 2, first, longest_held, ..overview() };
+
+        let text = board(overview, None, WIDTH).text(false, usize::MAX);
+        assert!(text.contains("HELD FOR\nstuck\nrecent\n"), "{text}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{ListNodesRequest, ListWaitsRequest, OverviewRequest};
 
 use super::{CliError, ClientArgs, ExitCode};
-use crate::client_args::REQUEST_TIMEOUT;
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::output::{self, WriteOutcome};
 
 mod dashboard;
@@ -22,7 +22,8 @@ use terminal::{AlternateScreenGuard, TerminalEvent};
 #[derive(Args, Debug)]
 #[command(
     after_help = "In a terminal, the display refreshes until you press q or Ctrl-C. Otherwise it \
-        is printed once. Set NO_COLOR to disable colours."
+        is printed once. Set NO_COLOR to disable colours.",
+    mut_arg("output", |output| output.hide(true))
 )]
 pub struct TopArgs {
     /// Print the dashboard this many times, then exit
@@ -43,6 +44,12 @@ pub struct TopArgs {
 
 /// Shows the cluster's health, held locks and wait queues, refreshing them if run in a terminal.
 pub async fn run(args: TopArgs) -> Result<ExitCode, CliError> {
+    if args.client.output == OutputFormat::Json {
+        return Err(CliError::usage(
+            "`top` has no JSON output; pass `-o json` to `redlockd nodes`, `list` or `waits`",
+        ));
+    }
+
     let calls = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let is_terminal = std::io::stdout().is_terminal();
     let in_colour = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());

@@ -14,6 +14,12 @@ use crate::node::{
 /// The marker of a refused login. It counts only as a whole word, which no `host:port` can be.
 const LOGIN: &str = "auth:";
 
+/// The start of the message for a connection that did not open in time.
+const OPEN_TIMEOUT: &str = "the Redis connection attempt timed out after ";
+
+/// The start of the message for an open connection that did not respond in time.
+const REPLY_TIMEOUT: &str = "the node did not respond for ";
+
 impl ConnectionFailure {
     /// Decodes the message of a [`ConnectionError`].
     pub fn decode(message: &str) -> Self {
@@ -34,6 +40,19 @@ impl ConnectionFailure {
 
     pub(crate) fn login_message(reply: &str) -> Arc<str> {
         format!("{LOGIN} {reply}").into()
+    }
+
+    pub(crate) fn open_timeout_message(timeout: &str) -> Arc<str> {
+        format!("{OPEN_TIMEOUT}{timeout}").into()
+    }
+
+    pub(crate) fn reply_timeout_message(timeout: &str) -> Arc<str> {
+        format!("{REPLY_TIMEOUT}{timeout}").into()
+    }
+
+    /// Returns whether a connection's error is a timeout, as opposed to a refusal or a reset.
+    pub(crate) fn is_timeout(message: &str) -> bool {
+        message.contains(OPEN_TIMEOUT) || message.contains(REPLY_TIMEOUT)
     }
 }
 

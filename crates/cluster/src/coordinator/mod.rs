@@ -8,14 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
-use redlock_types::text::format_duration;
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixPlacement};
 use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::mutant;
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -23,7 +21,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::metrics::Metrics;
 use crate::node::Key;
-use crate::node::link::operation_queue::Reachability;
 use crate::node::link::{LinkStatus, LossHistory, NodeLink};
 use crate::node::membership::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
@@ -48,12 +45,14 @@ pub(crate) mod migration_commit_vote;
 pub mod node_observer;
 pub mod node_recovery;
 mod operation_log;
+mod outage;
 mod quarantine_advice;
 mod readiness;
 mod release_notifications;
 mod replacement;
 pub mod revoke;
 mod rollout_detection;
+mod server_condition;
 mod started_releases;
 pub mod token;
 mod vote_trace;
@@ -69,9 +68,13 @@ use history::LockHistory;
 use lease_cache::LeaseCache;
 use node_observer::no_vote_reason;
 #[doc(hidden)]
+pub use outage::{Outage, OutageCause};
+#[doc(hidden)]
 pub use readiness::ReadinessCheck;
 use release_notifications::PubSubSubscriptions;
 use replacement::Replacement;
+#[doc(hidden)]
+pub use server_condition::ServerCause;
 pub use token::FencingCounter;
 use wait_reports::WaitReportState;
 use watch::WatchRegistry;
@@ -441,56 +444,8 @@ impl Coordinator {
     /// Checks that locks can be granted: a quorum can vote, the fencing counter is usable and the
     /// proxy is not shutting down. The error lists every unmet condition.
     pub fn ready(&self) -> Result<(), Vec<String>> {
-        self.check_readiness(ReadinessCheck::GRANTS_LOCKS)
-    }
-
-    pub(crate) fn check_readiness(&self, check: ReadinessCheck) -> Result<(), Vec<String>> {
-        let mut reasons = self.missing_quorum_reasons(check);
-
-        if let FencingCounter::Designated(fence) = &self.counter {
-            let link = fence.link();
-            let is_ignored = check.ignores_counter && self.counter_has_worked();
-            if !is_ignored && !check.accepts(link) {
-                let problem = if link.is_up() { "rejects writes" } else { "is unreachable" };
-                reasons.push(format!("the counter server at {} {problem}", link.address()));
-            }
-            reasons.extend(fence.conflict());
-        }
-
-        if self.shutdown_announced.load(Ordering::Relaxed) || self.draining.is_cancelled() {
-            reasons.push("shutting down".to_owned());
-        }
-        if reasons.is_empty() { Ok(()) } else { Err(reasons) }
-    }
-
-    /// Explains why no quorum can vote. The result is empty if one can.
-    fn missing_quorum_reasons(&self, check: ReadinessCheck) -> Vec<String> {
-        let voting = self.links.iter().filter(|link| check.accepts(link)).count();
-        let needed = self.quorum().size();
-        if voting >= needed {
-            return Vec::new();
-        }
-
-        let waits = match self.votes_again_in() {
-            Some(left) => format!("; a quorum can vote again in {}", format_duration(left)),
-            None => String::new(),
-        };
-        let nodes = if voting == 1 { "node" } else { "nodes" };
-        let are = if needed == 1 { "is" } else { "are" };
-        let mut reasons = vec![format!("{voting} {nodes} can vote, {needed} {are} needed{waits}")];
-        reasons.extend(self.quarantine_advice());
-
-        for link in &self.links {
-            if link.is_up()
-                && !check.accepts(link)
-                && let Some(error) = link.status().refuses
-            {
-                let why = explain_refusal(&error);
-                reasons.push(format!("{} rejects writes: {why}", link.address()));
-                break;
-            }
-        }
-        reasons
+        let outages = self.outages(ReadinessCheck::GRANTS_LOCKS);
+        if outages.is_empty() { Ok(()) } else { Err(Outage::all_reasons(&outages)) }
     }
 
     /// Updates the gauges for a metrics scrape. Returns the number of voting nodes minus the quorum
@@ -606,10 +561,11 @@ impl Coordinator {
     fn no_quorum(&self, messages: Vec<String>) -> NoQuorum {
         let quorum = self.quorum();
         let advice = self.quarantine_advice();
+        let quarantines = self.quarantines_with_shared_ends();
         let mut nodes = Vec::new();
         for (node, (link, mut message)) in self.links.iter().zip(messages).enumerate() {
             if let Some(advice) = &advice
-                && let Some(status) = quarantine_advice::quarantine_of(link)
+                && let Some(status) = &quarantines[node]
             {
                 message = format!("{status}; {advice}");
             }
@@ -668,41 +624,5 @@ pub enum ServerHealth {
 impl ServerStatusSnapshot {
     fn from_link(link: &Arc<NodeLink>) -> Self {
         Self { address: link.address().clone(), status: link.status() }
-    }
-
-    /// Returns the server's health and the reason for it. The reason is empty if the server is up.
-    pub fn condition(&self) -> (ServerHealth, String) {
-        match (&self.status.reach, &self.status.vote_status) {
-            (Reachability::Silent, _) => (ServerHealth::Silent, NodeErrorKind::Silent.to_string()),
-            (Reachability::Suspended, _) => {
-                (ServerHealth::Suspended, NodeErrorKind::Suspended.to_string())
-            }
-            (Reachability::Down(why), _) => (ServerHealth::Down, why.to_string()),
-            (Reachability::Unfit(why), _) => (ServerHealth::Unfit, why.to_string()),
-            (Reachability::Up, None | Some(VoteStatus::Votes)) => match &self.status.refuses {
-                None => (ServerHealth::Up, String::new()),
-                Some(why) => (
-                    ServerHealth::Unfit,
-                    format!("the server rejects writes: {}", explain_refusal(why)),
-                ),
-            },
-            (Reachability::Up, Some(status @ VoteStatus::Foreign(_))) => {
-                (ServerHealth::Unfit, status.to_string())
-            }
-            (Reachability::Up, Some(status)) => {
-                let refusal = self.status.refuses.as_deref().map(explain_refusal);
-                let refusal = refusal.map(|why| format!("; the server rejects writes: {why}"));
-                let status = status.describe(&self.address);
-                (ServerHealth::Quarantined, format!("{status}{}", refusal.unwrap_or_default()))
-            }
-        }
-    }
-}
-
-/// Adds the remedy to a server's error if `min-replicas-to-write` has caused it.
-fn explain_refusal(error: &str) -> String {
-    match error.contains("NOREPLICAS") {
-        true => format!("{error} (start a replica, or set min-replicas-to-write to 0)"),
-        false => error.to_owned(),
     }
 }

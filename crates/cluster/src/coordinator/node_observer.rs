@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlockd_engine::membership::{Recovering, RecoveryReason, VoteStatus};
 use tracing::{error, info, warn};
 
-use super::explain_refusal;
+use super::server_condition::explain_refusal;
 use crate::metrics::NodeMetrics;
 use crate::node::ServerInfo;
 use crate::node::link::LinkObserver;

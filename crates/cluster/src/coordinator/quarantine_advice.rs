@@ -1,9 +1,9 @@
 //! Names `redlockd nodes end-quarantine` in the messages of a group that it can restore.
 
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
-use redlockd_engine::membership::{RecoveryReason, VoteStatus};
+use redlockd_engine::membership::VoteStatus;
 
-use super::Coordinator;
+use super::{Coordinator, ServerCause};
 use crate::node::link::NodeLink;
 
 impl Coordinator {
@@ -42,7 +42,16 @@ impl Coordinator {
         })
     }
 
-    fn has_evicted_recently(&self) -> bool {
+    /// Returns each node's quarantine. Nearly simultaneous ones get the same end, so that an error
+    /// lists their nodes on one line.
+    pub(super) fn quarantines_with_shared_ends(&self) -> Vec<Option<VoteStatus>> {
+        let quarantines = Vec::from_iter(self.links.iter().map(|link| quarantine_of(link)));
+        let longest = quarantines.iter().flatten().filter_map(VoteStatus::left).max();
+        let longest = longest.unwrap_or_default();
+        quarantines.into_iter().map(|status| Some(status?.with_shared_end(longest))).collect()
+    }
+
+    pub(super) fn has_evicted_recently(&self) -> bool {
         let mut evictions =
             (0..self.links.len()).filter_map(|node| self.loss_history(node).evicted_at);
         evictions.any(|at| self.now() < at + self.longest_lease())
@@ -50,13 +59,10 @@ impl Coordinator {
 }
 
 /// Returns the status of a node that is quarantined after a data loss, or `None` for any other.
-pub(super) fn quarantine_of(link: &NodeLink) -> Option<VoteStatus> {
-    let is_quarantine = |status: &VoteStatus| match status {
-        VoteStatus::New { .. } => true,
-        VoteStatus::Quarantined { because, .. } => {
-            *because != RecoveryReason::Clock && !status.awaits_old_server()
-        }
-        _ => false,
+fn quarantine_of(link: &NodeLink) -> Option<VoteStatus> {
+    let is_quarantine = |status: &VoteStatus| {
+        let cause = ServerCause::of_vote_status(status);
+        matches!(cause, ServerCause::NotBootstrapped | ServerCause::DataLoss)
     };
     link.status().vote_status.filter(|status| link.is_up() && is_quarantine(status))
 }

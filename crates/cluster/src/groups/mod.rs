@@ -22,7 +22,9 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::coordinator::client_activity::ClientActivity;
-use crate::coordinator::{Coordinator, NoQuorum, NodeDiagnostic, ReadinessCheck};
+use crate::coordinator::{
+    Coordinator, NoQuorum, NodeDiagnostic, Outage, OutageCause, ReadinessCheck,
+};
 use crate::metrics::Metrics;
 use crate::node::membership::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
@@ -226,8 +228,11 @@ impl NodeGroupRouter {
     /// Checks the groups like [`Self::ready`], but ignores the outages in `check`.
     #[doc(hidden)]
     pub fn check_readiness(&self, check: ReadinessCheck) -> Result<(), Vec<String>> {
-        let problems: Vec<_> = self.iter().map(|group| self.check_group(group, check)).collect();
-        if problems.iter().any(Vec::is_empty) { Ok(()) } else { Err(problems.concat()) }
+        let outages = Vec::from_iter(self.iter().map(|group| self.outages(group, check)));
+        if outages.iter().any(Vec::is_empty) {
+            return Ok(());
+        }
+        Err(Outage::all_reasons(&outages.concat()))
     }
 
     /// Returns the group that can lose the fewest nodes before it loses its quorum.
@@ -240,17 +245,20 @@ impl NodeGroupRouter {
     /// Returns the reasons why `group` cannot grant some or all of its locks. Empty if it is
     /// healthy.
     pub fn group_problems(&self, group: &NodeGroup) -> Vec<String> {
-        self.check_group(group, ReadinessCheck::GRANTS_LOCKS)
+        Outage::all_reasons(&self.outages(group, ReadinessCheck::GRANTS_LOCKS))
     }
 
-    fn check_group(&self, group: &NodeGroup, check: ReadinessCheck) -> Vec<String> {
-        let mut reasons = group
-            .coordinators()
-            .find_map(|coordinator| coordinator.check_readiness(check).err())
-            .unwrap_or_default();
+    /// Returns the outages of `group`, except those that `check` ignores.
+    #[doc(hidden)]
+    pub fn outages(&self, group: &NodeGroup, check: ReadinessCheck) -> Vec<Outage> {
+        let mut by_thread = group.coordinators().map(|coordinator| coordinator.outages(check));
+        let mut outages = by_thread.find(|outages| !outages.is_empty()).unwrap_or_default();
+
         let ours = self.configured.iter().filter(|(_, place)| place.involves(&group.name));
-        reasons.extend(ours.filter_map(|entry| self.routing_mismatch(entry)));
-        reasons
+        for mismatch in ours.filter_map(|entry| self.routing_mismatch(entry)) {
+            outages.push(group.first().outage(OutageCause::UnroutedPrefix, mismatch));
+        }
+        outages
     }
 
     /// Returns the name and the problems of each group that has any.

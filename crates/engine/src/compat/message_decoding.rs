@@ -61,4 +61,12 @@ impl VoteStatus {
     pub fn is_standby(&self) -> bool {
         matches!(self, Self::Foreign(why) if why.starts_with(STANDBY))
     }
+
+    /// Removes the state with which the message of a [`VoteStatus::Foreign`] starts.
+    pub(crate) fn without_state_label(message: &str) -> &str {
+        match message.split_once(": ") {
+            Some((STANDBY | "unfit", reason)) => reason,
+            _ => message,
+        }
+    }
 }

@@ -18,6 +18,9 @@ use crate::quorum::NodeIndex;
 /// The node's quarantine cannot start until that is ruled out.
 const INDEFINITE: Duration = Duration::MAX;
 
+/// The most by which a message overstates the rest of a quarantine, to share it with other nodes.
+const MAX_END_DIFFERENCE: Duration = Duration::from_secs(10);
+
 /// A node's current ability to vote, with the reason and remaining time if it cannot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VoteStatus {
@@ -78,6 +81,20 @@ impl VoteStatus {
         }
     }
 
+    /// Rounds the rest of a quarantine up to `longest` if it is nearly as long, so that a message
+    /// can list the nodes on one line.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_shared_end(mut self, longest: Duration) -> Self {
+        if let Self::New { left: Some(left) } | Self::Quarantined { left: Some(left), .. } =
+            &mut self
+            && longest.checked_sub(*left).is_some_and(|gap| gap <= MAX_END_DIFFERENCE)
+        {
+            *left = longest;
+        }
+        self
+    }
+
     /// Returns whether the node's recovery is on hold because its old server might still vote.
     ///
     /// The node's quarantine cannot start until that is ruled out.
@@ -93,10 +110,35 @@ impl VoteStatus {
             return self.to_string();
         }
         format!(
-            "quarantined until a majority of the other nodes is reachable: this server has \
-             replaced an old server that may still grant locks. If the old server is stopped, run \
-             `redlockd nodes confirm-stopped {node}`"
+            "quarantined until a majority of the other nodes is reachable: {}",
+            self.reason(node)
         )
+    }
+
+    /// Describes the cause like [`Self::describe`], but without the state and the remaining time.
+    #[doc(hidden)]
+    pub fn reason(&self, node: &str) -> String {
+        match self {
+            _ if self.awaits_old_server() => format!(
+                "this server has replaced an old server that may still grant locks. If the old \
+                 server is stopped, run `redlockd nodes confirm-stopped {node}`"
+            ),
+            Recovering { because, read: 0 }
+            | Self::Quarantined { because: because @ RecoveryReason::Clock, .. }
+            | Self::Quarantined { because, left: None } => because.to_string(),
+            Recovering { because, read } => format!("{because} ({read} locks read)"),
+            Self::Quarantined { because, .. } => {
+                format!("{because}; the on_data_loss in effect is `wait`")
+            }
+            Self::New { .. } => {
+                "the node had no membership record, and the on_data_loss in effect is `wait`. If \
+                 the cluster is new, run `redlockd bootstrap`, which needs all nodes and any \
+                 counter server to respond and be empty"
+                    .to_owned()
+            }
+            Self::Foreign(message) => Self::without_state_label(message).to_owned(),
+            _ => self.to_string(),
+        }
     }
 }
 
@@ -128,17 +170,7 @@ impl fmt::Display for VoteStatus {
             Recovering { because, read } => {
                 write!(f, "recovering ({read} locks read): {because}")
             }
-            Self::New { left } => {
-                f.write_str("quarantined")?;
-                if let Some(left) = left {
-                    write!(f, " for another {}", format_duration(*left))?;
-                }
-                f.write_str(
-                    ": the node had no membership record, and the on_data_loss in effect is \
-                     `wait`. If the cluster is new, run `redlockd bootstrap`, which needs all nodes \
-                     and any counter server to respond and be empty",
-                )
-            }
+            Self::New { left: None } => write!(f, "quarantined: {}", self.reason("NODE")),
             Self::Quarantined { because, left: None } => {
                 write!(
                     f,
@@ -147,12 +179,9 @@ impl fmt::Display for VoteStatus {
                 )
             }
             Self::Quarantined { left: Some(INDEFINITE), .. } => f.write_str(&self.describe("NODE")),
-            Self::Quarantined { because, left: Some(left) } => {
-                write!(f, "quarantined for another {}: {because}", format_duration(*left))?;
-                match because {
-                    RecoveryReason::Clock => Ok(()),
-                    _ => f.write_str("; the on_data_loss in effect is `wait`"),
-                }
+            Self::New { left: Some(left) } | Self::Quarantined { left: Some(left), .. } => {
+                let left = format_duration(*left);
+                write!(f, "quarantined for another {left}: {}", self.reason("NODE"))
             }
 
             Superseded => f.write_str(
@@ -333,4 +362,20 @@ fn other_counter_message(stored: FencingCounterKind) -> String {
         "unfit: {problem}. To change the cluster instead, see \
          docs/upgrading.md#changing-the-fencing-counter-type"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nearly_simultaneous_quarantines_share_their_end() {
+        let new = |left| VoteStatus::New { left: Some(left) };
+        let seconds = Duration::from_secs;
+        let longest = seconds(100);
+
+        assert_eq!(new(seconds(98)).with_shared_end(longest), new(longest));
+        assert_eq!(new(seconds(30)).with_shared_end(longest), new(seconds(30)));
+        assert_eq!(new(INDEFINITE).with_shared_end(longest), new(INDEFINITE));
+    }
 }

@@ -95,17 +95,19 @@ fn held_lock_row(row: &mut HtmlBuilder, held: &HeldLock) {
             if let Some(hold) = listed_hold(held) {
                 small.text(format!(", {hold}"));
             }
-            if held.revoked {
-                small.text(", revoked");
-            }
-            if held.waiters > 0 {
-                small.text(format!(", {} waiting", count(held.waiters.into(), "client")));
-            }
             if !held.reason.is_empty() {
                 small.text(": ");
                 untrusted_text(small, &held.reason);
             }
         });
+
+        // On the holder's line, these would seem to own its reason.
+        if held.revoked {
+            cell.leaf("small", &[], "revoked");
+        }
+        if held.waiters > 0 {
+            cell.leaf("small", &[], format!("{} waiting", count(held.waiters.into(), "client")));
+        }
     });
 
     // This cell is empty for a very recent lease, whose age is not recorded yet.
@@ -116,6 +118,18 @@ fn held_lock_row(row: &mut HtmlBuilder, held: &HeldLock) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reason_follows_its_holder() {
+        let (owner, reason) = ("ann".to_owned(), "import".to_owned());
+        let lock = HeldLock { owner, reason, waiters: 2, revoked: true, ..HeldLock::default() };
+        let mut page = HtmlBuilder::default();
+        held(&mut page, &[lock]);
+
+        let page = page.finish();
+        assert!(page.contains("ann</bdi></a>: <bdi>import</bdi></small>"), "{page}");
+        assert!(page.contains("<small>2 clients waiting</small>"), "{page}");
+    }
 
     #[test]
     fn lock_names_are_url_encoded() {

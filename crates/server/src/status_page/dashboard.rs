@@ -1,7 +1,7 @@
 //! Renders the status page's dashboard (health, held locks, waiters and nodes).
 
 use redlock_types::text::format_latency;
-use redlockd_format::counts::{lock_count_summary, number};
+use redlockd_format::counts::number;
 use redlockd_format::duration::{format_proto_duration, format_proto_offset, from_proto};
 use redlockd_format::health::{HealthSummary, failing_nodes_first, loss_history, state_name};
 use redlockd_format::lock_tables::LockTables;
@@ -125,22 +125,27 @@ fn lease_at_risk_row(row: &mut HtmlBuilder, lease: &LeaseAtRisk) {
 }
 
 fn locks(section: &mut HtmlBuilder, overview: &OverviewResponse) {
-    section.leaf("h2", &[], "Longest-held locks");
-    section.leaf("p", &[("class", &"soft")], lock_count_summary(overview));
+    let tables = LockTables::new(overview);
+    section.leaf("h2", &[], "Locks");
+    section.leaf("p", &[("class", &"soft")], tables.count_summary(overview));
 
-    let LockTables { mut leases, mut holds, .. } = LockTables::new(overview);
-    leases.truncate(MAX_TABLE_ROWS);
-    holds.truncate(MAX_TABLE_ROWS);
-    if !leases.is_empty() {
-        held(section, &leases);
-    }
-    if !holds.is_empty() {
-        section.leaf("h2", &[], "Finished jobs and other holds");
-        held(section, &holds);
+    let mut shown = 0;
+    for (title, locks) in
+        [("Longest-held locks", &tables.leases), ("Finished jobs and other holds", &tables.holds)]
+    {
+        let rows = &locks[..locks.len().min(MAX_TABLE_ROWS)];
+        if !rows.is_empty() {
+            section.leaf("h3", &[], title);
+            held(section, rows);
+        }
+        shown += rows.len() as u64;
     }
 
-    if overview.locks > MAX_TABLE_ROWS as u64 {
-        section.tag("p", &[], |line| line.leaf("a", &[("href", &"./locks")], "List locks by name"));
+    if overview.locks > shown {
+        section.tag("p", &[], |line| {
+            line.text(format!("And {} more. ", number(overview.locks - shown)));
+            line.leaf("a", &[("href", &"./locks")], "List locks by name");
+        });
     }
 }
 
@@ -280,6 +285,25 @@ mod tests {
                 .all(|part| !page.contains(part)),
             "{page}"
         );
+    }
+
+    #[test]
+    fn the_lock_count_agrees_with_the_rows() {
+        let page_with = |leases: u64, holds: u64| {
+            let lock = |number| HeldLock {
+                name: format!("job-{number}"),
+                hold_left: (number >= leases).then(Default::default),
+                ..HeldLock::default()
+            };
+            let locks = leases + holds;
+            let first = (0..locks).map(lock).collect();
+            page(&OverviewResponse { locks, first, ..healthy() }, None)
+        };
+
+        let complete = page_with(3, 2);
+        assert!(complete.contains("5 locks. 3 are in use, and 2 are holds."), "{complete}");
+        assert!(!complete.contains("more"), "{complete}");
+        assert!(page_with(MAX_TABLE_ROWS as u64 + 4, 2).contains("And 4 more."));
     }
 
     #[test]

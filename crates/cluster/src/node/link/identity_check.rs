@@ -18,7 +18,9 @@ use super::{NodeLink, RECOVERY_PROBE_INTERVAL};
 use crate::node::membership::MembershipHandle;
 use crate::node::operation::Operation;
 use crate::node::wire::identity::{self, ConnectedServer};
-use crate::node::{BatchReplies, Connection, ConnectionError, ReplyMetadata, ServerInfo};
+use crate::node::{
+    BatchReplies, Connection, ConnectionError, ConnectionFailure, ReplyMetadata, ServerInfo,
+};
 
 /// The shortest interval between two refreshes of the in-use entries. It is just below the default
 /// probe interval.
@@ -72,7 +74,7 @@ impl NodeLink {
             }),
             () = self.env.sleep_until(self.env.now() + self.timing.connect) => {
                 let timeout = self.describe_timeout(self.timing.connect);
-                Err(Reachability::Down(format!("the node did not respond for {timeout}").into()))
+                Err(Reachability::Down(ConnectionFailure::reply_timeout_message(&timeout)))
             }
         }
     }

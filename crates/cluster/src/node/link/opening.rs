@@ -12,7 +12,8 @@ use redlockd_engine::nodes::node_identity::EndpointStatus;
 use super::NodeLink;
 use super::operation_queue::Reachability;
 use crate::node::{
-    Connection, ConnectionError, DiscoveredPrimary, HashSlotProblem, OpenError, ServerInfo,
+    Connection, ConnectionError, ConnectionFailure, DiscoveredPrimary, HashSlotProblem, OpenError,
+    ServerInfo,
 };
 
 /// The number of connection attempts that can start while a reconnect hangs.
@@ -39,7 +40,7 @@ impl NodeLink {
             Some(opened) = self.run_hedged_attempts(), if is_hedged => Ok(opened),
             () = self.env.sleep_until(started + self.timing.connect) => {
                 let timeout = self.describe_timeout(self.timing.connect);
-                let error = OpenError::other(format!("the Redis connection attempt timed out after {timeout}"));
+                let error = OpenError::other(ConnectionFailure::open_timeout_message(&timeout));
                 Err(Reachability::Down(self.node.explain_timeout(error).message))
             }
         };

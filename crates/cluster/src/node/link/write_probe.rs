@@ -69,7 +69,7 @@ impl WriteProbe {
 
     /// Returns whether the server rejected the last test write because it is out of memory.
     pub(super) fn is_full(&self) -> bool {
-        self.state().refused.as_deref().is_some_and(|error| error.contains("OOM "))
+        self.state().refused.as_deref().is_some_and(is_out_of_memory)
     }
 
     /// Returns whether the server has begun or ceased to reject writes since the last call.
@@ -117,6 +117,11 @@ impl WriteProbe {
             ends_at: NodeTimestamp { micros: 1_000 },
         })
     }
+}
+
+/// Returns whether a server's error means that it has reached `maxmemory`.
+pub(crate) fn is_out_of_memory(error: &str) -> bool {
+    error.contains("OOM ")
 }
 
 impl ReplyHandler for WriteProbe {
