@@ -1,5 +1,5 @@
-//! Runs clients that compete for one lock. Each client acquires the lock, releases it immediately
-//! and repeats until the window ends.
+//! Runs clients that compete for one lock. Each client acquires the lock, releases it and repeats
+//! until the window ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +29,24 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 /// The maximum number of failure messages kept per client.
 const MAX_FAILURE_EXAMPLES: usize = 3;
 
+/// The ratio of the hold time to the interval between the clients' first acquires. The interval
+/// gives them a definite order of arrival.
+const START_INTERVAL_DIVISOR: u32 = 10;
+
 /// A group of benchmark clients that compete for the same lock.
 pub struct LockContenders<C> {
     name: Arc<str>,
     clients: Vec<C>,
     checker: Arc<SafetyChecker>,
+    /// The time for which each client holds the lock.
+    hold: Duration,
+}
+
+/// The start and the end of a successful acquire.
+#[derive(Clone, Copy, Debug)]
+pub struct TimedAcquire {
+    pub started: Instant,
+    pub granted: Instant,
 }
 
 /// The grants, wait times and failures from one window of lock contention.
@@ -46,6 +59,8 @@ pub struct ContentionStats {
     /// The wait times in microseconds of all successful acquires that started in the window.
     /// Includes those that ended after it, so that long waits are not dropped.
     pub waits_us: Vec<u32>,
+    /// The acquires of `waits_us`, except those whose cycle failed.
+    pub acquires: Vec<TimedAcquire>,
     /// The number of cycles that failed or violated a safety guarantee.
     pub failures: u64,
     /// The first few failure messages of each client.
@@ -60,9 +75,14 @@ impl ContentionStats {
 }
 
 impl<C: LockClient> LockContenders<C> {
-    /// Creates a group of clients that compete for the lock `name`.
+    /// Creates a group of clients that compete for the lock `name`, and release it immediately.
     pub fn new(name: &str, clients: Vec<C>) -> Self {
-        Self { name: name.into(), clients, checker: Arc::default() }
+        Self { name: name.into(), clients, checker: Arc::default(), hold: Duration::ZERO }
+    }
+
+    /// Makes each client hold the lock for `hold`.
+    pub fn holding_for(self, hold: Duration) -> Self {
+        Self { hold, ..self }
     }
 
     /// Returns the safety checker that observes this lock.
@@ -75,7 +95,8 @@ impl<C: LockClient> LockContenders<C> {
         let end = Instant::now() + time;
         let mut tasks = JoinSet::new();
         for (number, client) in self.clients.drain(..).enumerate() {
-            tasks.spawn(run_client(client, self.name.clone(), number, self.checker.clone(), end));
+            let checker = self.checker.clone();
+            tasks.spawn(run_client(client, self.name.clone(), number, checker, self.hold, end));
         }
 
         let timeout = WAIT_TIMEOUT + COMPLETION_GRACE_PERIOD;
@@ -108,6 +129,7 @@ impl ContentionStats {
     fn add(&mut self, one: Self) {
         self.grants.extend(one.grants);
         self.waits_us.extend(one.waits_us);
+        self.acquires.extend(one.acquires);
         self.failures += one.failures;
         self.failure_examples.extend(one.failure_examples);
     }
@@ -118,13 +140,19 @@ async fn run_client<C: LockClient>(
     name: Arc<str>,
     number: usize,
     checker: Arc<SafetyChecker>,
+    hold: Duration,
     end: Instant,
 ) -> (usize, C, ContentionStats) {
+    pause(hold / START_INTERVAL_DIVISOR * number as u32).await;
+
     let mut stats = ContentionStats::default();
     let mut grants = 0;
     while Instant::now() < end {
-        match run_cycle(&mut client, &name, number, &checker, &mut stats.waits_us).await {
-            Ok(granted) => grants += u64::from(granted < end),
+        match run_cycle(&mut client, &name, number, &checker, hold, &mut stats.waits_us).await {
+            Ok(acquire) => {
+                grants += u64::from(acquire.granted < end);
+                stats.acquires.push(acquire);
+            }
             Err(message) => {
                 stats.failures += 1;
                 if stats.failure_examples.len() < MAX_FAILURE_EXAMPLES {
@@ -139,24 +167,35 @@ async fn run_client<C: LockClient>(
     (number, client, stats)
 }
 
-/// Acquires and releases the lock once, and returns the time of the grant.
+/// Sleeps for `time`. Zero returns at once, whereas a timer would wait for its next tick.
+async fn pause(time: Duration) {
+    if !time.is_zero() {
+        tokio::time::sleep(time).await;
+    }
+}
+
+/// Acquires the lock, holds it for `hold` and releases it.
 async fn run_cycle<C: LockClient>(
     client: &mut C,
     name: &str,
     number: usize,
     checker: &SafetyChecker,
+    hold: Duration,
     waits_us: &mut Vec<u32>,
-) -> Result<Instant, String> {
+) -> Result<TimedAcquire, String> {
     let started = Instant::now();
     let (held, lease) = client.acquire(name).await.map_err(|failure| failure.message)?;
     let granted = Instant::now();
     waits_us.push(micros(granted - started));
 
     let check_result = checker.record_grant(number, granted, lease);
+    pause(hold).await;
     checker.record_release(number);
     // Release the lock even if the grant violated a safety guarantee.
     client.release(held).await.map_err(|failure| failure.message)?;
-    check_result.map(|()| granted).map_err(|violation| violation.to_string())
+    check_result
+        .map(|()| TimedAcquire { started, granted })
+        .map_err(|violation| violation.to_string())
 }
 
 #[cfg(test)]

@@ -3,11 +3,13 @@
 //! - [`comparison`] compares redlockd, etcd and rslock.
 //! - [`redis_commands`] counts the Redis commands per grant for short and long wait queues.
 //! - [`proxy_fairness`] measures fairness between proxies.
+//! - [`arrival_order`] compares the order of grants to slow jobs with etcd's.
 //! - [`holder_crash`] and [`release_notification`] measure the delay until the next grant after an
 //!   expiry or a release.
 //! - [`lock_types`] measures shared locks, multi-name leases and semaphores.
 //! - [`report`] formats the results.
 
+mod arrival_order;
 mod comparison;
 mod holder_crash;
 mod lock_types;
@@ -39,6 +41,8 @@ enum ContentionTest {
     Commands,
     /// Measure fairness between three proxies with 32 waiting clients each
     Proxies,
+    /// Compare the order of grants and the longest wait with etcd's, for holds of 250 ms
+    Order,
     /// Measure the delay until the next grant after a crashed holder's lease expires
     Holder,
     /// Measure the delay until the next grant after a release on another proxy, with and without
@@ -52,8 +56,7 @@ enum ContentionTest {
 /// library
 ///
 /// The command starts temporary servers on loopback: five lock nodes, a token counter, up to three
-/// proxies and one etcd. Every client waits for the same lock, releases it immediately and waits
-/// again.
+/// proxies and one etcd. Every client waits for the same lock, releases it and waits again.
 ///
 /// The exit code is 1 if two clients hold the lock at once, a fencing token does not increase, or a
 /// request fails. Performance does not affect the exit code.
@@ -63,7 +66,7 @@ pub struct ContendedArgs {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "targets,commands,proxies,holder,told,kinds",
+        default_value = "targets,commands,proxies,order,holder,told,kinds",
         value_name = "PARTS"
     )]
     parts: Vec<ContentionTest>,
@@ -84,7 +87,7 @@ pub struct ContendedArgs {
         default_value_t = 1
     )]
     pub threads: u8,
-    /// Finish in less than a minute, with less accurate results
+    /// Finish in about a minute, with less accurate results
     #[arg(long)]
     quick: bool,
     #[command(flatten)]
@@ -125,6 +128,10 @@ pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<Vec<Str
     }
     if args.parts.contains(&ContentionTest::Proxies) {
         proxy_fairness::measure(&mut bench).await?;
+    }
+    if args.parts.contains(&ContentionTest::Order) {
+        let etcd = EtcdServer::start(&args.etcd).await?;
+        arrival_order::measure(&mut bench, &etcd).await?;
     }
     if args.parts.contains(&ContentionTest::Holder) {
         holder_crash::measure(&mut bench, args.trials()).await?;
@@ -196,7 +203,7 @@ mod tests {
         let full = parse(&[]).unwrap();
         assert_eq!(
             (full.window(), full.rounds, full.trials(), full.parts.len()),
-            (Duration::from_secs(3), 5, 20, 6)
+            (Duration::from_secs(3), 5, 20, 7)
         );
         let quick = parse(&["--quick"]).unwrap();
         assert_eq!(
