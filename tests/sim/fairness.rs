@@ -54,6 +54,9 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         }),
         scenario("waiter for another name", 1, 2, |stage| boxed(waiter_for_another_name(stage))),
         scenario("hung requester", 1, 2, |stage| boxed(hung_requester(stage))),
+        scenario("order keeps the lock busy", 3, 4, |stage| {
+            boxed(order_keeps_the_lock_busy(stage))
+        }),
         scenario("slow worker", 3, 2, |stage| boxed(slow_workers(stage, LOCK, 1, 1))),
         scenario("slow workers", 3, 2, |stage| boxed(slow_workers(stage, LOCK, 1, 3))),
         scenario("slow workers on a path", 3, 2, |stage| {
@@ -138,6 +141,22 @@ async fn slow_workers(stage: ScenarioDriver, name: &str, slots: u32, count: usiz
     // The count includes the grants that follow Bob's own, before his release has returned.
     let ahead = count as u32 - slots;
     stage.require(&format!("a grant before {passed} others"), passed <= ahead + slots);
+}
+
+/// Requires that passing a lock between three distant proxies is nearly as fast as handovers.
+async fn order_keeps_the_lock_busy(stage: ScenarioDriver) {
+    let (job, round_trip) = (Duration::from_millis(250), Duration::from_millis(20));
+    for routes in &mut stage.world.shared.state().routes {
+        routes.fill(NetworkRoute::fixed(round_trip / 2));
+    }
+
+    let workers = Workers::start(&stage, LOCK, 1, 2, job);
+    stage.wait(2_000).await;
+
+    let handovers = 60;
+    let time = (job + round_trip) * handovers;
+    let grants = workers.grants_during(stage.world.shared.sleep(time)).await;
+    stage.require(&format!("{grants} grants of {handovers}"), grants * 10 >= handovers * 9);
 }
 
 async fn waiter_for_another_name(stage: ScenarioDriver) {
