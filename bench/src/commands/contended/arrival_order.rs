@@ -14,6 +14,8 @@ use crate::{Error, output};
 
 const HOLD: Duration = Duration::from_millis(250);
 
+const WARM_UP: Duration = Duration::from_millis(200);
+
 /// The number of clients at each proxy, for each row.
 const LAYOUTS: [&[usize]; 4] = [&[2, 1], &[20, 1], &[2, 2, 2], &[8, 2, 1]];
 
@@ -41,8 +43,14 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
             clients.extend(unary::clients::<H2Client>(address, *count, LOCK_OPTIONS).await?);
         }
         let etcd_clients = etcd::clients(server, clients.len()).await?;
-        let mut redlockd = LockContenders::new(NAME, clients).holding_for(HOLD);
-        let mut etcd = LockContenders::new(NAME, etcd_clients).holding_for(HOLD);
+        let mut redlockd = LockContenders::new(NAME, clients);
+        let mut etcd = LockContenders::new(NAME, etcd_clients);
+
+        // A proxy's first grant also reserves a token block, and its first waiter subscribes.
+        bench.run_window(&mut redlockd, WARM_UP).await?;
+        bench.run_window(&mut etcd, WARM_UP).await?;
+        let mut redlockd = redlockd.holding_for(HOLD);
+        let mut etcd = etcd.holding_for(HOLD);
 
         // The clients mostly sleep, so both targets can run at the same time.
         let (ours, etcds) = tokio::try_join!(redlockd.run(time), etcd.run(time))?;
