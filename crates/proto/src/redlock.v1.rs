@@ -69,7 +69,8 @@ pub struct AcquireRequest {
     /// Whether to revoke the current holder's lease, as `OperatorService.Revoke` does. The caller then
     /// waits, behind any existing waiters, until that lease is released or expires. Requires the
     /// `force` permission, a non-zero `wait` and an exclusive lock on one name. Older proxies ignore
-    /// this field and only wait. Default: false.
+    /// this field and only wait. Every request with this field revokes the holder that it finds, so do
+    /// not repeat it when you continue a wait. Default: false.
     #[prost(bool, tag = "14")]
     pub take_over: bool,
     /// Action to take if this request becomes part of a deadlock. Default: keep waiting.
@@ -4220,9 +4221,9 @@ pub mod operator_service_client {
         /// the holder releases it or the lease expires, so there are never two holders. A holder with a
         /// session at this proxy is notified immediately. Any other holder finds out at its next renewal.
         ///
-        /// Safe to retry: a retry recognizes a lease that is already revoked. Fails with UNAVAILABLE if
-        /// too few nodes responded, in which case the holder may keep the lock, or if the proxy could not
-        /// write the audit log entry.
+        /// Safe to retry only with `if_lease`, because a retry could otherwise end the next holder's
+        /// lease. Fails with UNAVAILABLE if too few nodes responded, in which case the holder may keep the
+        /// lock, or if the proxy could not write the audit log entry.
         pub async fn revoke(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeRequest>,
@@ -4400,9 +4401,9 @@ pub mod operator_service_server {
         /// the holder releases it or the lease expires, so there are never two holders. A holder with a
         /// session at this proxy is notified immediately. Any other holder finds out at its next renewal.
         ///
-        /// Safe to retry: a retry recognizes a lease that is already revoked. Fails with UNAVAILABLE if
-        /// too few nodes responded, in which case the holder may keep the lock, or if the proxy could not
-        /// write the audit log entry.
+        /// Safe to retry only with `if_lease`, because a retry could otherwise end the next holder's
+        /// lease. Fails with UNAVAILABLE if too few nodes responded, in which case the holder may keep the
+        /// lock, or if the proxy could not write the audit log entry.
         async fn revoke(
             &self,
             request: tonic::Request<super::RevokeRequest>,
