@@ -25,7 +25,7 @@ pub struct NodeCertificates {
 }
 
 impl NodeCertificates {
-    /// Connects to the encrypted `address`, for at most `timeout`.
+    /// Connects to the encrypted `address`, for at most `timeout` unless DNS is slow.
     pub async fn read(
         address: &ServerAddress,
         tls: &NodeTls,
@@ -41,11 +41,15 @@ impl NodeCertificates {
         let tls = Arc::new(NodeTls::fixed(loaded));
         let node = RedisNode::for_address(address, Some(tls), timeout, false);
         // Only the handshake matters. The node's own link reports every failure.
-        tokio::select! {
-            biased;
-            _ = node.open() => {}
-            () = env.sleep_until(env.now() + timeout) => {}
-        }
+        let attempt = || async {
+            tokio::select! {
+                biased;
+                opened = node.open() => opened.map(drop).map_err(drop),
+                () = env.sleep_until(env.now() + timeout) => Err(()),
+            }
+        };
+        let _ = node.retry_while_dns_is_slow(attempt).await;
+
         Self { client, server: recorder.earliest() }
     }
 }

@@ -147,16 +147,20 @@ impl RedisNode {
         Attempt: Future<Output = Result<T, E>>,
     {
         let deadline = SystemEnv.now() + SLOW_DNS_TIMEOUT;
-        let mut result = attempt().await;
-        if !self.hosts().iter().any(|host| dns::unanswered(host).is_some()) {
-            return result;
-        }
+        let mut was_resolving = false;
 
-        while result.is_err() && SystemEnv.now() < deadline {
+        loop {
+            let result = attempt().await;
+            let is_resolving = self.hosts().iter().any(|host| dns::unanswered(host).is_some());
+            // The answer can arrive too late in an attempt, so one more attempt follows it.
+            let may_be_dns = is_resolving || was_resolving;
+            if result.is_ok() || !may_be_dns || SystemEnv.now() >= deadline {
+                return result;
+            }
+
+            was_resolving = is_resolving;
             sleep(SLOW_DNS_RETRY_INTERVAL).await;
-            result = attempt().await;
         }
-        result
     }
 
     /// Returns the hosts in the node's URL, and that of its announced primary.
