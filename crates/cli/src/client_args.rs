@@ -9,11 +9,11 @@ use futures::stream::FuturesUnordered;
 use redlock_client::address::{Calls, ConnectError, Proxy};
 use redlock_client::connection::{self, OnClose};
 use redlock_proto::lock_service_client::LockServiceClient;
-use redlock_proto::{ReleaseRequest, ReleaseResponse};
+use redlock_proto::{ReleaseOutcome, ReleaseRequest, ReleaseResponse};
 use redlock_types::clock;
 use tonic::{Response, Status};
 
-use crate::error::{CliError, ExitCode};
+use crate::error::{CliError, ExitCode, is_unanswered};
 use crate::json::JsonObject;
 use crate::outage_notice::OutageNotice;
 use crate::output::{self, WriteOutcome};
@@ -157,9 +157,23 @@ impl ClientArgs {
         request: ReleaseRequest,
     ) -> Result<ReleaseResponse, CliError> {
         let attempt = Attempt { timeout, on_close: OnClose::Deliver };
-        let release = async |calls| LockServiceClient::new(calls).release(request.clone()).await;
+        let mut unanswered = None;
+        let release = async |calls| {
+            let result = LockServiceClient::new(calls).release(request.clone()).await;
+            if let Err(status) = &result
+                && is_unanswered(status)
+            {
+                unanswered = Some(status.clone());
+            }
+            result
+        };
         let (_, response) = self.call_in_turn(first, retry, attempt, release).await?;
-        Ok(response)
+
+        match unanswered {
+            // The earlier call may have released the lease, so this response shows no loss.
+            Some(status) if response.outcome() == ReleaseOutcome::NotHeld => Err(status.into()),
+            _ => Ok(response),
+        }
     }
 
     /// Sends a read-only call to all proxies at once, and returns the first successful response.

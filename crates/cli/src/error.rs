@@ -100,6 +100,11 @@ pub(crate) fn explain_unimplemented(status: Status) -> Status {
     }
 }
 
+/// Returns whether a call has failed in the transport or timed out, without a status from the proxy.
+pub(crate) fn is_unanswered(status: &Status) -> bool {
+    std::error::Error::source(status).is_some()
+}
+
 fn is_timeout(status: &Status) -> bool {
     let mut causes =
         std::iter::successors(std::error::Error::source(status), |cause| cause.source());

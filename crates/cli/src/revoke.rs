@@ -8,10 +8,13 @@ use redlock_proto::revoke_response::Outcome;
 use redlock_proto::{Deleted, Ending, GetRequest, RevokeRequest, RevokedHolder};
 use redlock_types::owner::is_drop_in;
 use redlock_types::text;
-use tonic::Status;
+use tonic::{Code, Response, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
 
 use super::{CliError, ClientArgs, ExitCode};
-use crate::error::unexpected_response;
+use crate::error::{is_unanswered, unexpected_response};
 use crate::json::JsonObject;
 use redlockd_format::duration::format_proto_duration;
 use redlockd_format::holder::{DROP_IN_NOTICE, owner_label};
@@ -95,20 +98,34 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
 
 /// Connects to the first proxy that can read the lock, or else to the first one that responds.
 ///
-/// A revocation can work although no read does, for example without the `see` permission.
+/// A revocation can work although no read does.
 async fn select_proxy(client: &ClientArgs, name: &str) -> Result<Calls, CliError> {
-    let request = GetRequest { name: name.to_owned(), ..Default::default() };
+    let is_only_proxy = client.servers.list().len() == 1;
     let mut first_responsive = None;
 
     let serving = client.call(async |calls: Calls| {
-        let response = LockServiceClient::new(calls.clone()).get(request.clone()).await;
-        // A status with a source error comes from the local transport.
-        if response.as_ref().is_err_and(|status| std::error::Error::source(status).is_none()) {
+        let result = if is_only_proxy { Ok(()) } else { check_quorum(calls.clone(), name).await };
+        if result.as_ref().is_err_and(|status| !is_unanswered(status)) {
             first_responsive.get_or_insert_with(|| calls.clone());
         }
-        Ok(response?.map(|_| calls))
+        result.map(|()| Response::new(calls))
     });
     serving.await.or_else(|error| first_responsive.ok_or(error))
+}
+
+/// Fails unless the proxy can read the lock. Without the `see` permission, its health decides.
+async fn check_quorum(calls: Calls, name: &str) -> Result<(), Status> {
+    let request = GetRequest { name: name.to_owned(), ..Default::default() };
+    match LockServiceClient::new(calls.clone()).get(request).await {
+        Err(status) if status.code() == Code::PermissionDenied => {}
+        result => return result.map(drop),
+    }
+
+    let request = HealthCheckRequest { service: "redlock.v1.LockService".to_owned() };
+    match HealthClient::new(calls).check(request).await?.into_inner().status() {
+        ServingStatus::Serving => Ok(()),
+        _ => Err(Status::unavailable("the proxy has no quorum")),
+    }
 }
 
 /// Converts the error of a revocation, and adds the next step if its result is unknown.

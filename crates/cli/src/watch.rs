@@ -72,8 +72,7 @@ async fn print_stream(client: &ClientArgs, mut events: Events) -> Result<WriteOu
     let detail = loop {
         let event = match events.next().await {
             Some(Ok(event)) => event,
-            // A status with a source error comes from the local transport.
-            Some(Err(status)) if std::error::Error::source(&status).is_some() => {
+            Some(Err(status)) if crate::error::is_unanswered(&status) => {
                 break "the connection broke, or the proxy stopped responding".to_owned();
             }
             Some(Err(status)) => break format!("the stream ended ({})", status.message()),

@@ -13,6 +13,7 @@ use tonic::transport::{Channel, Server};
 use tower::ServiceExt;
 
 use super::{CONFLICT, DONE, UNAVAILABLE, assert_failed, assert_succeeded};
+use crate::api::access::permissions::AccessFixture;
 use crate::support::*;
 
 /// The reaction of the load balancer after it has lost a response.
@@ -110,6 +111,21 @@ async fn an_acquire_that_times_out_continues_at_the_next_proxy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
+async fn a_release_whose_response_is_lost_reports_no_lost_lease() {
+    const TEMPORARY: i32 = 75;
+    let Deployment { cluster: _cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let request = AcquireRequest { ttl: seconds(240), wait: seconds(240), ..request_for("a") };
+    let lease = granted(&mut proxy.client().await, request).await;
+    let mut tasks = JoinSet::new();
+    let hung = start_balancer(&proxy, "/Release", 1, Reaction::Hang, &mut tasks).await;
+
+    let output = run_at(&hung, &proxy, &["release", &lease.lock_id]);
+
+    assert_eq!(output.code, TEMPORARY, "{}{}", output.stdout, output.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_revocation_whose_response_is_lost_spares_the_next_holder() {
     let Deployment { cluster: _cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let mut client = proxy.client().await;
@@ -140,6 +156,28 @@ async fn a_revocation_goes_to_a_proxy_that_can_read_the_lock_or_else_to_the_firs
 
     granted(&mut client, request).await;
     let blind = start_balancer(&proxy, "/Get", usize::MAX, Reaction::Fail, &mut tasks).await;
-    let output = redlockd().args(revoke).args(["--server", &blind]).output();
+    let output = redlockd().args(revoke).args(["--server", &format!("{blind},{blind}")]).output();
     assert_succeeded(&output.unwrap().into());
+}
+
+#[tokio::test]
+async fn a_revocation_without_the_see_permission_skips_a_proxy_without_a_quorum() {
+    let access = AccessFixture::new();
+    access.write(&[("worker", "lock = [\"*\"]"), ("public", "force = [\"*\"]")]);
+    let mut lost = Deployment::nodes(1).patient().bootstrap().await;
+    let first = access.proxy(&lost, &[]).await;
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let second = access.proxy(&cluster, &[]).await;
+    assert_succeeded(&access.run_as(
+        &second,
+        "worker",
+        &["acquire", "a", "--ttl", "4m", "-w", "1m"],
+    ));
+    lost.nodes[0].kill();
+
+    // The health check follows the outage with a delay.
+    let token = access.token("public");
+    let revoke = ["revoke", "a", "--reason", "dead", "--token-file", token.to_str().unwrap()];
+    let is_served = || run_at(&first.url(), &second, &revoke).code == DONE;
+    until("a revocation at the second proxy", async || is_served().then_some(())).await;
 }
