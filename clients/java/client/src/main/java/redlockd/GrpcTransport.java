@@ -238,6 +238,11 @@ final class GrpcTransport implements Transport {
     return result;
   }
 
+  @Override
+  public synchronized void reset() {
+    current.guard.reset();
+  }
+
   /** Keeps an unanswered request from arriving late, and reports its failure. */
   private void giveUp(Connection used, Object request, Runnable fail) {
     CompletableFuture<Void> checked = used.guard.onGivenUp(() -> checkHealth(used));

@@ -158,6 +158,8 @@ final class Proxy {
         .whenComplete(
             (reply, error) -> {
               if (error instanceof UnavailableException failure && !failure.isFromProxy) {
+                // The retries start at once, so the old requests must not arrive after an outage.
+                waits.reset();
                 affected.forEach(waiter -> waiter.completeExceptionally(failure));
               } else if (error == null && !isServing(reply)) {
                 failIfAnotherServes(affected);

@@ -102,7 +102,8 @@ final class ResetGuard {
     }
   }
 
-  private CompletableFuture<Void> reset() {
+  /** Resets the open sockets. The result completes when they are closed. */
+  CompletableFuture<Void> reset() {
     return CompletableFuture.allOf(
         sockets.stream()
             .filter(SocketChannel::isActive)

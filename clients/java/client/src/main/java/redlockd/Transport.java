@@ -25,6 +25,9 @@ interface Transport {
   /** Makes later calls try a new connection, because the proxy is unavailable or slow. */
   default void markSuspect() {}
 
+  /** Resets the connection, so that no request on it can arrive later. Later calls reconnect. */
+  default void reset() {}
+
   /** Closes the connection. Later calls fail. */
   default void close() {}
 
