@@ -71,7 +71,8 @@ class Driver:
 class Commands:
     """`redlockd run`, and for a wait `redlockd acquire` and `redlockd release`."""
 
-    _EXIT_UNAVAILABLE = 69
+    #: The exit codes for an outage and for a timeout.
+    _EXIT_NO_RESULT = (69, 75)
 
     def __init__(self, host: Host, name: str, servers: str) -> None:
         self._host = host
@@ -86,9 +87,9 @@ class Commands:
         return partial(self._release, lock_id.strip())
 
     def start_watch(self, name: str) -> Callable[[], bool]:
-        """Starts `redlockd watch`. The result returns whether it has printed a grant or has exited."""
+        """Starts `redlockd watch`. The result returns whether it has printed a grant."""
         watch = self._host.spawn(f"{self._name}-watch", [self._host.binary, "watch", name], self._env)
-        return lambda: bool(watch.find("granted")) or watch.poll() is not None
+        return lambda: bool(watch.find("granted"))
 
     def _start_job(self, name: str, ttl: int) -> Release:
         """Runs a job that ends when its input closes."""
@@ -111,7 +112,7 @@ class Commands:
 
         def is_gone() -> bool:
             result = execute(*self._host.command(self._host.binary, "release", lock_id), env=self._env)
-            return result.returncode != self._EXIT_UNAVAILABLE
+            return result.returncode not in self._EXIT_NO_RESULT
 
         try:
             self._execute("release", lock_id)
@@ -125,5 +126,5 @@ class Commands:
         return result.stdout
 
     def _failure(self, subject: str, exit_code: int) -> Exception:
-        kind = Unavailable if exit_code == self._EXIT_UNAVAILABLE else CheckFailed
+        kind = Unavailable if exit_code in self._EXIT_NO_RESULT else CheckFailed
         return kind(f"{subject} exited with {exit_code}")

@@ -72,7 +72,8 @@ class Trial:
 
         for way in self._ways:
             wait_until(partial(self._lock_once, way), f"{way.name} works", retry_on=(Unavailable,))
-            if isinstance(way.caller, Commands):
+            # A load balancer answers the pings of `watch` for a dead proxy.
+            if isinstance(way.caller, Commands) and not way.is_balanced:
                 self._watches[way.name] = way.caller.start_watch(f"watched/{way.name}")
 
         first_grant = time.monotonic()
@@ -219,7 +220,7 @@ class Trial:
             time.sleep(1)
             return self._watches[way.name]()
 
-        wait_until(grant_and_check, "`watch` prints a grant, or has exited", 15)
+        wait_until(grant_and_check, "`watch` prints a grant", 15)
 
     @contextmanager
     def _recording(self, subject: str) -> Iterator[None]:
