@@ -17,6 +17,7 @@ use crate::results::BenchResults;
 use crate::{CommandOutcome, LONG_TIMEOUT_ARGS, bench, redlockd};
 
 #[path = "../../../tests/support/certificates.rs"]
+#[expect(dead_code, reason = "only the proxy's tests use every method")]
 mod certificates;
 mod cleanup;
 mod connections;
