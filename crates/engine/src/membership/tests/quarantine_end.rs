@@ -93,14 +93,14 @@ impl Incident {
     }
 
     fn blockers(&self) -> Vec<(NodeIndex, ResumptionBlocker)> {
-        self.world.members.resumption_blockers(NodeSet::default(), self.world.now)
+        self.world.members.resumption_blockers(self.world.now)
     }
 
-    /// Returns the running nodes whose locks the command would lose.
-    fn outvoted(&self, loading: NodeSet) -> Vec<NodeIndex> {
+    /// Returns the nodes that keep the command from resuming an empty one.
+    fn outvoted(&self) -> Vec<NodeIndex> {
         let TestCluster { members, now, .. } = &self.world;
         let plan = members.plan_quarantine_end(*now).unwrap();
-        let blockers = members.resumption_blockers(loading, *now).into_iter();
+        let blockers = members.resumption_blockers(*now).into_iter();
         blockers.filter(|(node, it)| members.outvotes(&plan, *node, it)).map(|it| it.0).collect()
     }
 
@@ -171,13 +171,11 @@ fn an_emptied_node_comes_last_after_a_further_restart() {
 }
 
 #[test]
-fn only_an_empty_node_outvotes_a_server_that_is_loading() {
-    let loading = NodeSet::default().with(2);
-    let with_empty_node = Incident::new(&[RestartsEmpty, Restarts, Stops]);
-    assert_eq!(with_empty_node.outvoted(loading), [2]);
-    assert_eq!(with_empty_node.outvoted(NodeSet::default()), []);
-
-    assert_eq!(Incident::new(&[Restarts, Restarts, Stops]).outvoted(loading), []);
+fn an_unreachable_node_blocks_only_an_empty_one() {
+    for other in [Survives, Restarts, RestartsEmpty] {
+        assert_eq!(Incident::new(&[RestartsEmpty, other, Stops]).outvoted(), [2]);
+    }
+    assert_eq!(Incident::new(&[Restarts, Restarts, Stops]).outvoted(), []);
 }
 
 #[test]
@@ -190,7 +188,7 @@ fn a_promoted_replica_is_outvoted_within_the_margin_unless_it_is_empty() {
         incident.wait(Duration::ZERO);
 
         assert!(matches!(incident.blockers()[..], [(2, ResumptionBlocker::OldServer(_))]));
-        assert_eq!(incident.outvoted(NodeSet::default()), outvoted);
+        assert_eq!(incident.outvoted(), outvoted);
     }
 }
 
