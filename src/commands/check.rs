@@ -23,8 +23,7 @@ pub fn run(args: &CheckArgs) -> ExitCode {
         Err(errors) => return report_config_errors(&errors),
     };
     match check_files(&config) {
-        Ok(Some(expiry_warning)) => output::note(expiry_warning),
-        Ok(None) => {}
+        Ok(warnings) => warnings.into_iter().for_each(output::note),
         Err(exit_code) => return exit_code,
     }
 

@@ -11,7 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 pub use crate::compat::aliases::commands::*;
 use crate::config::{Config, ConfigError};
 use crate::proxy::reload::{certificate_expiry_warning, check_token_transport};
-use redlockd_api::access::file::load;
+use redlockd_api::access::file::{empty_file_warning, load};
 
 pub mod access;
 pub mod args;
@@ -60,25 +60,28 @@ fn output_exit_code(outcome: Result<WriteOutcome, String>) -> ExitCode {
     }
 }
 
-/// Validates the TLS files and the access file before startup, and prints any errors. `Ok` holds a
-/// warning if the certificate expires soon.
-fn check_files(config: &Config) -> Result<Option<String>, ExitCode> {
+/// Validates the TLS files and the access file before startup, and prints any errors. `Ok` holds
+/// the warnings.
+fn check_files(config: &Config) -> Result<Vec<String>, ExitCode> {
     let mut errors = Vec::new();
-    let mut certificates = None;
+    let mut warnings = Vec::new();
     if let Some(files) = &config.faces.tls {
         match ServerTls::open(files.clone(), AlpnProtocols::Both) {
-            Ok(tls) => certificates = Some(tls),
+            Ok(tls) => warnings.extend(certificate_expiry_warning(&tls)),
             Err(error) => errors.push(error.to_string()),
         }
     }
 
     if let Some(file) = &config.access.file {
-        let checked = load(file).and_then(|access| check_token_transport(config, &access));
+        let checked = load(file).and_then(|access| {
+            warnings.extend(empty_file_warning(file, &access));
+            check_token_transport(config, &access)
+        });
         errors.extend(checked.err());
     }
 
     if errors.is_empty() {
-        return Ok(certificates.as_ref().and_then(certificate_expiry_warning));
+        return Ok(warnings);
     }
     for error in errors {
         output::note(error);

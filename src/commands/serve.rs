@@ -31,13 +31,13 @@ pub fn run(args: ServeArgs) -> ExitCode {
 
     match check_files(&config) {
         Err(exit_code) => exit_code,
-        Ok(expiry_warning) if args.check_config => {
-            for warning in expiry_warning.into_iter().chain(layers.max_hold_warning()) {
+        Ok(warnings) if args.check_config => {
+            for warning in warnings.into_iter().chain(layers.max_hold_warning()) {
                 output::note(warning);
             }
             output_exit_code(output::lines("the configuration is valid"))
         }
-        // The running proxy logs the certificate expiry warning itself.
+        // The running proxy logs those warnings itself.
         Ok(_) => {
             let has_file = args.config_file().is_some_and(Path::is_file);
             let source = ConfigSource { read: Box::new(move || args.layers()), has_file };

@@ -20,8 +20,6 @@ use crate::telemetry::log_throttle::LogThrottle;
 /// Maximum size of the access file in bytes, far above that of any hand-written file.
 const MAX_FILE_SIZE: u64 = 4 << 20;
 
-const NO_IDENTITY: &str = "the file has no identity; to admit nobody, write the line [nobody]";
-
 /// The reloadable access file and the policy most recently loaded from it.
 pub struct AccessFile {
     path: PathBuf,
@@ -58,6 +56,10 @@ impl AccessFile {
         let text = read(path)?;
         let access = Arc::new(parse(path, &text)?);
         validate(&access)?;
+        // An error would keep a file that earlier versions accept from loading.
+        if let Some(warning) = empty_file_warning(path, &access) {
+            warn!("{warning}");
+        }
 
         metrics.access_version(version(&text));
         let state = Mutex::new(LoadedPolicy { text, access, last_error: None });
@@ -96,8 +98,10 @@ impl AccessFile {
         let parsed = read.and_then(|text| {
             let access = parse(&self.path, &text)?;
             // A generator that has failed, or is still writing, leaves an empty file.
-            if access.identities.is_empty() && !state.access.identities.is_empty() {
-                return Err(format_errors(&self.path, &[NO_IDENTITY.to_owned()]));
+            if let Some(why) = empty_file_warning(&self.path, &access)
+                && !state.access.identities.is_empty()
+            {
+                return Err(why);
             }
             (self.validate)(&access).map(|()| (access, text))
         });
@@ -156,6 +160,13 @@ fn read(path: &Path) -> Result<String, String> {
 /// problems.
 pub fn load(path: &Path) -> Result<AccessPolicy, String> {
     parse(path, &read(path)?)
+}
+
+/// Returns a warning if the file at `path` has no identity, so that every request is refused.
+#[doc(hidden)]
+pub fn empty_file_warning(path: &Path, access: &AccessPolicy) -> Option<String> {
+    let why = "the file has no identity; restore it, or write the line [nobody] to admit nobody";
+    access.identities.is_empty().then(|| format_errors(path, &[why.to_owned()]))
 }
 
 fn parse(path: &Path, text: &str) -> Result<AccessPolicy, String> {

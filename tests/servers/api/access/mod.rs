@@ -54,6 +54,17 @@ async fn a_rejected_access_file_is_reported_in_the_metrics() {
     }
 }
 
+#[tokio::test]
+async fn an_access_file_that_is_empty_at_the_start_causes_a_warning() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--access-file", path_str(file.path())];
+
+    let check = redlockd().args(["check", "--nodes-urls", &cluster.urls()[0]]).args(flags).output();
+    assert_contains(&CommandOutput::from(check.unwrap()).stderr, &["has no identity"]);
+    cluster.proxy().flags(&flags).start().await.wait_for_log("has no identity").await;
+}
+
 /// Acquires and releases a lock with `redlockd run`.
 fn acquire(server: &str, args: &[&str]) -> CommandOutput {
     let command = ["run", "a", "-w", "1m", "--server", server];
