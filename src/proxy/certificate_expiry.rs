@@ -8,6 +8,7 @@ use futures::future::{BoxFuture, join_all};
 use redlock_types::text::format_duration;
 use redlockd_cluster::metrics::{Metrics, NodeMetrics};
 use redlockd_cluster::node::address::ServerAddress;
+use redlockd_cluster::node::address::topology::Topology;
 use redlockd_cluster::node::connect::certificates::NodeCertificates;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::tls::nodes::NodeTls;
@@ -68,7 +69,12 @@ async fn group_warnings(config: &Config, timeout: Duration) -> Vec<String> {
         warnings.extend(warning(&subject, period, "Redis"));
     }
     for (address, certificates) in servers.iter().zip(readings) {
-        let subject = format!("Redis server {}", address.label());
+        let others = match address.topology() {
+            Some(Topology::Sentinel { .. }) => " or one of its Sentinels",
+            Some(_) => " or another member of its cluster",
+            None => "",
+        };
+        let subject = format!("Redis server {}{others}", address.label());
         warnings
             .extend(certificates.server.and_then(|period| warning(&subject, period, "proxies")));
     }

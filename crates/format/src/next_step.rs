@@ -183,8 +183,9 @@ fn quarantine_step(problem: &Problem<'_>) -> Option<String> {
     match first.cause() {
         NodeCause::OldServer => {
             return Some(format!(
-                "If the old server of {names} is stopped, run `redlockd nodes confirm-stopped \
-                 {names}`."
+                "If the old server of {names} is stopped, run `redlockd nodes confirm-stopped{} \
+                 {names}`.",
+                group_flag(&first.group)
             ));
         }
         // Only an older proxy's text shows whether the cluster needs a bootstrap instead.

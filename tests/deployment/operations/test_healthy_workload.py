@@ -1,7 +1,8 @@
 """Runs a healthy workload with default settings, which must raise no alarm of any kind.
 
 Every alert must pass this test. The idle and the busy phase last seconds, so each is replayed at its
-recorded rates until the slowest alert could have fired. The rolling restart is replayed once.
+recorded rates until the slowest alert could have fired. The rolling restart is replayed once. Only
+`RedlockClockDrift` is exempt, because a few seconds give no usable estimate of a drift.
 """
 
 import json

@@ -17,7 +17,8 @@ use super::settings::check_reason;
 use super::unavailable_cause::UnavailableCause;
 use crate::proto;
 
-const UNREACHABLE: &str = "unreachable, unfit or loading its data; `redlockd nodes` shows which";
+const UNREACHABLE: &str = "unreachable, unfit or loading its data; `redlockd nodes` shows which. \
+    Restore it. If it is gone for good, start an empty server at its address";
 
 impl Api {
     /// Handles `EndQuarantine`: resumes the fewest quarantined nodes that complete a quorum.
@@ -58,8 +59,7 @@ fn too_few_nodes(group: &NodeGroup, blockers: &[(NodeIndex, ResumptionBlocker)])
 
 fn outvoted(group: &NodeGroup, blockers: &[(NodeIndex, ResumptionBlocker)]) -> ApiError {
     let message = "an empty node cannot resume safely without the nodes below; nothing was \
-        changed. Restore them, and repeat the command. If one is gone for good, start an empty \
-        server at its address, or wait until the quarantine ends";
+        changed. Repeat the command once they can resume too, or wait until the quarantine ends";
     refusal(message.to_owned(), group, blockers)
 }
 

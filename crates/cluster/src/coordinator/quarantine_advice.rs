@@ -30,6 +30,11 @@ impl Coordinator {
             condition.insert_str(0, "the cluster is not new and ");
         }
 
+        // The command resumes no empty node while another one is unreachable.
+        if quorum.members().any(|node| !self.links[node].is_up()) {
+            condition.insert_str(0, "you have restored the unreachable nodes and ");
+        }
+
         let command = format!("run `redlockd nodes end-quarantine{flag}`");
         Some(if self.has_evicted_recently() {
             format!(

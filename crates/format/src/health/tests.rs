@@ -294,6 +294,8 @@ fn the_next_step_addresses_the_most_urgent_node() {
     let promoted = node(2, NodeState::Quarantined, NodeCause::OldServer);
 
     assert!(step(vec![restarted.clone()]).ends_with("vote again automatically within 50s."));
+    let in_group = NodeStatus { group: "eu".into(), ..promoted.clone() };
+    assert!(step(vec![in_group]).contains("confirm-stopped --group eu r2:6379`"));
     assert!(step(vec![restarted.clone(), promoted]).contains("confirm-stopped r2:6379`"));
     assert!(step(vec![restarted, down(3)]).starts_with("Start the Redis server at r3:6379"));
 }

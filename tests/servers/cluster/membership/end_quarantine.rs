@@ -262,6 +262,8 @@ async fn only_nodes_that_have_kept_their_data_resume_beside_an_unreachable_one()
 
     assert_eq!(refused.code, 1, "{}", refused.stderr);
     assert_contains(&refused.stderr, &["nothing was changed", "n3: unreachable"]);
+    let error = acquire_error(&mut proxy.client().await, request_for("a")).await;
+    assert_unavailable(&error, &["if you have restored the unreachable nodes and no holder"]);
 }
 
 #[tokio::test]
