@@ -142,10 +142,13 @@ async fn order_of_arrival(stage: ScenarioDriver, job_ms: u64) {
     stage.require("a grant for every job", grants.len() == PROXIES.len());
 
     // A poll that arrives right after a release can pass a waiter.
+    let mut total = 0;
     for (number, granted) in grants.iter().enumerate() {
         let overtakers = grants[number..].iter().filter(|later| *later < granted).count();
         stage.require(&format!("job {number} before {overtakers} later ones"), overtakers <= 1);
+        total += overtakers;
     }
+    stage.require(&format!("fewer than {total} overtakes in all"), total <= 2);
 
     grants.sort_unstable();
     for (pair, number) in grants.windows(2).zip(0..) {

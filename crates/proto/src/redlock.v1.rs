@@ -99,9 +99,11 @@ pub struct AcquireRequest {
     /// Default: false.
     #[prost(bool, tag = "19")]
     pub abandon: bool,
-    /// Time for which the caller will keep waiting in later attempts, after `wait` has ended. It only
-    /// affects reporting: the proxy shows the attempts as one wait, and does not record the end of this
-    /// one as a refusal. Ten years (315,360,000 s) or more means no time limit. Default: 0.
+    /// Time for which the caller will keep waiting in later attempts, after `wait` has ended. The
+    /// proxy shows the attempts as one wait, and does not record the end of this one as a refusal. With
+    /// a `request_id`, a waiting writer also blocks new readers, and a multi-name request keeps its
+    /// names, for up to a second until the next attempt. Without this field, long jobs can starve them.
+    /// Ten years (315,360,000 s) or more means no time limit. Default: 0.
     #[prost(message, optional, tag = "20")]
     pub further_wait: ::core::option::Option<::prost_types::Duration>,
 }
@@ -5733,7 +5735,8 @@ pub mod quarantine_service_client {
         ///
         /// * INVALID_ARGUMENT: this proxy has no such group, or `reason` is too long.
         /// * FAILED_PRECONDITION: too few nodes can resume, because the others are unreachable or unfit, or
-        ///  wait for an old server or after a clock step. Nothing was changed.
+        ///  wait for an old server or after a clock step. One such node also keeps an empty node from
+        ///  resuming. Nothing was changed.
         /// * UNAVAILABLE: no quorum voted in time. The statement may still take effect.
         pub async fn end_quarantine(
             &mut self,
@@ -5788,7 +5791,8 @@ pub mod quarantine_service_server {
         ///
         /// * INVALID_ARGUMENT: this proxy has no such group, or `reason` is too long.
         /// * FAILED_PRECONDITION: too few nodes can resume, because the others are unreachable or unfit, or
-        ///  wait for an old server or after a clock step. Nothing was changed.
+        ///  wait for an old server or after a clock step. One such node also keeps an empty node from
+        ///  resuming. Nothing was changed.
         /// * UNAVAILABLE: no quorum voted in time. The statement may still take effect.
         async fn end_quarantine(
             &self,
