@@ -55,7 +55,7 @@ def x_position(ratio: float) -> float:
 def draw(bars: list[Bar]) -> str:
     """Returns an SVG document in which each bar extends from 1 to its ratio."""
     bottom = TOP + ROW_HEIGHT * len(bars)
-    title = "Throughput of redlockd divided by that of other systems"
+    title = "Throughput of redlockd divided by that of other systems, on five loopback nodes"
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {bottom + 30}" role="img" '
         'font-family="sans-serif" font-size="13">',
