@@ -17,16 +17,11 @@ bench-long: bench-build
 	$(BENCH) suite --long --json target/bench/results-long.json $(ARGS); code=$$?; \
 	  $(BENCH) report --in target/bench/results-long.json --out target/bench/report-long.html && exit $$code
 
-# The released proxy against which the cost of holding leases is measured.
-BASELINE := target/baseline/04e3ea4/output/dist/redlockd
-$(BASELINE):
-	CARGO="$(CARGO)" tools/cargo-at 04e3ea4 target/baseline/04e3ea4 build --profile dist --locked --bin redlockd
-
 ## bench-clients: Compare each client library with its language's Redlock library
-bench-clients: dist-build $(BASELINE)
+bench-clients: dist-build
 	@$(NEED_CLIENTS) redis-server=redis-server
 	@mkdir -p target/bench
-	REDLOCKD=$(abspath $(MEASURED))/redlockd REDLOCKD_BASELINE=$(abspath $(BASELINE)) RUST_HOLDER="$(abspath $(BENCH)) holder" \
+	REDLOCKD=$(abspath $(MEASURED))/redlockd RUST_HOLDER="$(abspath $(BENCH)) holder" \
 	  bench/clients/run --json target/bench/clients.json $(ARGS)
 
 ## bench-chart: Redraw docs/performance.svg from the results of bench and bench-clients

@@ -147,7 +147,7 @@ async def _time_local_locks(command: list[str], proxy: str) -> list[tuple[float,
 
 
 def _measure_distant_proxy(language: str, workers: int) -> Result:
-    command = build_driver(language, is_baseline=False)
+    command = build_driver(language)
     with contextlib.ExitStack() as stack:
         servers = stack.enter_context(start_servers(find_proxy(), "--nodes-timeout", "1s"))
         port = stack.enter_context(start_relay(int(servers.proxy.rpartition(":")[2]), ROUND_TRIP))
@@ -170,7 +170,7 @@ def _measure_distant_proxy(language: str, workers: int) -> Result:
 
 
 def _measure_distant_group(language: str) -> Result:
-    command = build_driver(language, is_baseline=False)
+    command = build_driver(language)
     with contextlib.ExitStack() as stack:
         ports = [stack.enter_context(start_redis())[1] for _ in range(3)]
         urls = [f"redis://127.0.0.1:{stack.enter_context(start_relay(port, ROUND_TRIP))}" for port in ports]

@@ -34,9 +34,9 @@ def build_go_program(package: Path, name: str) -> list[str]:
 
 
 @functools.cache
-def build_java_client(root: Path = ROOT) -> str:
+def build_java_client() -> str:
     """Builds the Java client and its `conformance` driver once, and returns their class path."""
-    return subprocess.check_output([root / "clients/java/build-conformance"], text=True, timeout=BUILD_TIMEOUT).strip()
+    return subprocess.check_output([ROOT / "clients/java/build-conformance"], text=True, timeout=BUILD_TIMEOUT).strip()
 
 
 def _run(*command: str | Path, **variables: str) -> None:
