@@ -52,7 +52,6 @@ help-all:
 
 # The other targets are beside their subjects.
 include tools/lint.mk
-include tools/evidence/evidence.mk
 include tests/suites.mk
 include tests/sim/sim.mk
 include tests/servers/servers.mk

@@ -10,7 +10,7 @@ MYPY := MYPYPATH=tests:tests/external/browser:clients/python $(VENV)/bin/mypy --
 lint-tools: $(VENV)/ready
 	$(VENV)/bin/ruff format --no-cache --check $(LINTED_PYTHON)
 	$(VENV)/bin/ruff check --no-cache $(LINTED_PYTHON)
-	$(MYPY) tools/evidence tools/record_api tools/*.py
+	$(MYPY) tools/record_api tools/*.py
 	$(MYPY) --exclude test_services tests/harness tests/deployment/{network,operations} tests/external/{parity,services}
 	for script in $(TYPED_SCRIPTS); do $(MYPY) $$script || exit 1; done
 
@@ -23,7 +23,7 @@ lint-lua:
 # tools/cross-check splits its lists into words on purpose.
 lint-shell:
 	@tools/need shellcheck=shellcheck
-	shellcheck .ci/run tools/install-promtool-3 tools/need tools/run-{ignored,listed,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
+	shellcheck .ci/run tools/install-promtool-3 tools/need tools/run-{checks,ignored,listed,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
 	shellcheck --exclude SC2046,SC2086 tools/cross-check
 
 ## deny: Check the dependencies' licences and sources, and the banned crates

@@ -12,7 +12,7 @@ permissions:
 jobs:
   weekly:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 240
     container:
       image: rust:1.95.0-bookworm
       options: --init
@@ -26,26 +26,49 @@ jobs:
         if: ${{ !cancelled() }}
         run: |
           first=$(date +%s)
-          echo "To reproduce this run: make test-sim SIM_FIRST=$first"
-          make test-sim SIM_FIRST="$first"
+          echo "To reproduce this run: make test-sim SIM_FIRST=$first SIM_SEEDS=5000"
+          make test-sim SIM_FIRST="$first" SIM_SEEDS=5000
 
   long:
     strategy:
       fail-fast: false
       matrix:
+        # The default sizes are larger than those of `make evidence`, or the same.
         target:
           - fuzz
           - prove-balancers
+          - prove-cluster
+          - prove-conformance
+          - prove-counter
+          - prove-failover
           - prove-frameworks
+          - prove-greed
+          - prove-groups
+          - prove-haproxy
+          - prove-jobs
           - prove-kubernetes
+          - prove-maintenance
           - prove-memory
+          - prove-migration
+          - prove-page
+          - prove-parity
           - prove-regions
+          - prove-replace
+          - prove-restarts
+          - prove-rolling
+          - prove-run
           - prove-sentinel
+          - prove-services
+          - prove-steady
+          - prove-sweep
+          - prove-tokens
+          - prove-upgrade
+          - soak
           - test-connect
           - test-matrix
           - test-page
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     container:
       image: rust:1.95.0-bookworm
       options: --init
@@ -54,7 +77,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # prove-kubernetes upgrades from an earlier release's chart.
+          # prove-kubernetes and prove-upgrade start from earlier releases.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/toolchains

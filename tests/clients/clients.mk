@@ -37,6 +37,6 @@ prove-migration:
 	@$(NEED_CLIENTS) redis-server=redis-server
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	PYTHON=$(PYTHON) clients/python/tests/migration/run
-	SEEDS=300 GRANTS=300 clients/node/check
+	SEEDS=300 GRANTS=300 clients/node/check | $(REJECT_SKIPS)
 
 .PHONY: test-clients prove-balancers prove-haproxy prove-conformance prove-migration

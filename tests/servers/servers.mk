@@ -45,13 +45,13 @@ prove-regions:
 
 ## prove-restarts: Check exclusion over 500 restarts of nodes without persistence
 # Erases majorities, and repeats that run with a shortened quarantine to show that the check can
-# fail. Then restarts one node at a time with 10,000 locks held, and with a million.
+# fail. Then restarts one node at a time with 10,000 locks held, and with MAX_LOCKS (a million).
 prove-restarts: export RESTARTS_SEED := $(or $(RESTARTS_SEED),1)
 prove-restarts:
 	$(call prove,restarts::a_majority,RESTARTS=100)
 	RESTARTS=100 MUTANT=quarantine-ends-early $(LONG_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --include-ignored --nocapture
 	$(call prove,restarts::resync --release,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
-	$(call prove,restarts::resync --release,RESTARTS=5 LOCKS=1000000)
+	$(call prove,restarts::resync --release,RESTARTS=5 LOCKS=$(or $(MAX_LOCKS),1000000))
 
 ## prove-upgrade: Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c 2856f8f6 13c0cf9d fd2fcf71')
 # Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then

@@ -1,1 +1,0 @@
-"""Runs the checks behind docs/evidence.md, and writes its tables."""
