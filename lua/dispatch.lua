@@ -15,7 +15,8 @@
 -- `runs_when_full` is set if it also runs on a server that is out of memory. That is for operations
 -- which renew, adopt, downgrade or end a lease that is already held.
 local operations, arity, runs_when_full = {}, {}, {}
-local error_text, read, now_ms, last_holder, publish_event, publish_retry, publish_wake, init_rare_operations, run_operations
+local error_text, read, now_ms, last_holder, init_rare_operations, run_operations
+local publish_event, publish_retry, publish_wake
 local tombstone_key, has_tombstones, describe_ended = 'redlockd:ended', nil, nil
 
 -- Converts an error that pcall caught to a string.
