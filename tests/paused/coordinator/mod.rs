@@ -1051,8 +1051,9 @@ async fn check_forty_grants(world: &TestCluster, others_wait: bool) {
 
         held = grant.lock_id();
         grant.delivered();
-        // Give the next waiter time to make an unsuccessful attempt, in a job that is not slow.
-        sleep(Duration::from_millis(20)).await;
+        // The next waiter polls after 5 to 10 ms, and again no sooner than 15 ms. A poll at the very
+        // time of the release would take the lock without a read.
+        sleep(Duration::from_millis(13)).await;
         released += u32::from(free);
     }
 
