@@ -75,7 +75,10 @@ async fn within_the_failover_margin_the_command_names_the_time_left_and_a_confir
     wait_for_quarantines(&proxy, 1).await;
     let refused = run(&proxy, &["nodes", "end-quarantine"]);
     assert_eq!(refused.code, 1, "{}", refused.stderr);
-    assert_contains(&refused.stderr, &["nothing was changed", "Repeat the command in "]);
+    assert_contains(
+        &refused.stderr,
+        &["nothing was changed", "Stop it, and check again", "repeat the command in "],
+    );
 
     let confirmation = refused.stderr.split('`').find_map(|it| it.strip_prefix("redlockd "));
     assert_eq!(run(&proxy, &Vec::from_iter(confirmation.unwrap().split(' '))).code, 0);
