@@ -70,6 +70,7 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("opaque-tokens-ignore-the-clock", RunVariant::Evictions, Some("tokens")),
     ("command-resumes-every-node", RunVariant::EndedQuarantines, Some("exclusion")),
     ("command-prefers-no-node", RunVariant::EndedQuarantines, Some("exclusion")),
+    ("command-passes-over-an-unreachable-node", RunVariant::EndedQuarantines, Some("exclusion")),
     ("command-ignores-the-old-server", RunVariant::EndedQuarantines, Some("exclusion")),
     ("command-covers-later-losses", RunVariant::EndedQuarantines, Some("exclusion")),
     ("command-outruns-token-blocks", RunVariant::EndedQuarantines, Some("tokens")),
