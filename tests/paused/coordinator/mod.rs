@@ -1051,9 +1051,12 @@ async fn check_forty_grants(world: &TestCluster, others_wait: bool) {
 
         held = grant.lock_id();
         grant.delivered();
-        // The next waiter polls after 5 to 10 ms, and again no sooner than 15 ms. A poll at the very
-        // time of the release would take the lock without a read.
-        sleep(Duration::from_millis(13)).await;
+        // Give the next waiter time to make an unsuccessful attempt, in a job that is not slow.
+        sleep(Duration::from_millis(20)).await;
+        // Finish a poll that is due at this instant, which would take the lock without a read.
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
         released += u32::from(free);
     }
 
