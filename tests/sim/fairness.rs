@@ -25,6 +25,9 @@ const TURN: u32 = 5;
 /// The hold time of a job that is not slow, so that a proxy uses its whole turn.
 const QUICK_JOB: Duration = Duration::from_millis(45);
 
+/// The same for a semaphore, whose jobs are slow only after a second.
+const QUICK_SLOT_JOB: Duration = Duration::from_millis(50);
+
 /// The hold time of a job that is slow, even for a semaphore.
 const SLOW_JOB: Duration = Duration::from_secs(2);
 
@@ -116,7 +119,8 @@ async fn wait_for(stage: &ScenarioDriver, name: &str, slots: u32, mode: HoldMode
 /// Requires that a waiter 80 ms away gets the lock within three turns of each busy proxy and slot.
 async fn distant_waiter(stage: ScenarioDriver, name: &str, slots: u32, count: usize) {
     stage.world.shared.state().routes[0].fill(NetworkRoute::fixed(Duration::from_millis(40)));
-    let workers = Workers::start(&stage, name, slots, count, QUICK_JOB);
+    let job = if slots == 1 { QUICK_JOB } else { QUICK_SLOT_JOB };
+    let workers = Workers::start(&stage, name, slots, count, job);
     let busy_proxies = stage.world.size.proxies as u32 - 1;
     // The first wait also opens the subscription, which takes as long as two turns.
     let limit = TURN * slots * (2 + 3 * busy_proxies);
@@ -138,9 +142,10 @@ async fn slow_workers(stage: ScenarioDriver, name: &str, slots: u32, count: usiz
     stage.wait(500).await;
 
     let passed = workers.grants_during(wait_for(&stage, name, slots, HoldMode::Exclusive)).await;
-    // The count includes the grants that follow Bob's own, before his release has returned.
-    let ahead = count as u32 - slots;
-    stage.require(&format!("a grant before {passed} others"), passed <= ahead + slots);
+    // If slots are released together, the head takes one, and a newcomer can take each other one.
+    // The count also includes the grants that follow Bob's own, before his release has returned.
+    let rounds = count as u32 - slots + 1;
+    stage.require(&format!("a grant before {passed} others"), passed <= rounds * slots);
 }
 
 /// Requires that passing a lock between three distant proxies is nearly as fast as handovers.
