@@ -25,7 +25,7 @@ const TURN: u32 = 5;
 /// The hold time of a job that is not slow, so that a proxy uses its whole turn.
 const QUICK_JOB: Duration = Duration::from_millis(45);
 
-/// The same for a semaphore, whose jobs are slow only after a second.
+/// The hold time of a quick job on a semaphore, whose jobs are slow only after a second.
 const QUICK_SLOT_JOB: Duration = Duration::from_millis(50);
 
 /// The hold time of a job that is slow, even for a semaphore.

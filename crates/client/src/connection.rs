@@ -32,7 +32,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after which the next address of a hostname is tried too (RFC 8305).
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
-/// What happens to the requests that the kernel has not delivered when their connection closes.
+/// The fate of the requests that the kernel has not delivered when their connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnClose {
     /// A reset discards them, so that they cannot take effect later.
