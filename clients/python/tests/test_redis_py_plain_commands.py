@@ -87,6 +87,19 @@ class OneRedis(WarningCase):
                     self.assertEqual(pipeline.execute(), [None if command == "get" else 0])
                     self.assertEqual(len(warnings), 1)
 
+    def test_a_log_handler_can_use_the_only_connection(self) -> None:
+        client = self.stack.enter_context(self.deployment.connect(max_connections=1))
+        calls: dict[str, Callable[[], object]] = {
+            "command": lambda: client.get("job"),
+            "pipeline": lambda: client.pipeline().get("job").execute(),
+        }
+        for name, call in calls.items():
+            with self.subTest(name), self.installed():
+                self.use_lock("job", client)
+                with patch.object(log, "warning", lambda message, *_: client.rpush("{job}log", message)):
+                    call()
+                self.assertIsNotNone(client.lpop("{job}log"))
+
     def test_the_same_key_on_another_server_is_no_lock(self) -> None:
         port = self.deployment.start_redis()
         cache = self.stack.enter_context(connect(port))
@@ -239,8 +252,9 @@ client.delete("shop:job")
     def test_uninstall_and_the_last_stage_restore_the_clients(self) -> None:
         def methods() -> list[object]:
             return [
-                redis.Connection.send_command,
-                redis.Connection.pack_commands,
+                redis.Redis._execute_command,
+                redis.RedisCluster._internal_execute_command,
+                redis.client.Pipeline.execute_command,
                 redis.asyncio.Connection.pack_command,
             ]
 
@@ -255,14 +269,14 @@ client.delete("shop:job")
             self.assertEqual(methods(), originals)
 
     def test_uninstall_keeps_a_later_wrapper_and_ends_the_warnings(self) -> None:
-        target = redis.connection.AbstractConnection
-        self.addCleanup(setattr, target, "send_command", target.send_command)
+        target = redis.Redis
+        self.addCleanup(setattr, target, "_execute_command", target._execute_command)
         with self.installed() as warnings:
             self.use_lock("job")
-            inner = target.send_command
-            tracer = target.send_command = lambda *arguments, **options: inner(*arguments, **options)
+            inner = target._execute_command
+            tracer = target._execute_command = lambda *arguments, **options: inner(*arguments, **options)
             redis_py.uninstall()
-            self.assertIs(target.send_command, tracer)
+            self.assertIs(target._execute_command, tracer)
             self.assertIsNone(self.redis.get("job"))
         self.assertEqual(warnings, [])
 

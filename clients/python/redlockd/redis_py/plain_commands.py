@@ -10,13 +10,14 @@ import functools
 import logging
 import sys
 from collections import OrderedDict
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Sequence
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Callable, NamedTuple
 
 import redis.asyncio.connection
-import redis.connection
+import redis.client
+import redis.cluster
 
 from ..interrupts import reraise_interrupt
 from . import library, servers
@@ -30,12 +31,22 @@ _MAX_SERVERS_PER_KEY = 16
 #: Whether the current thread or task is sending a lock's own command.
 is_own_command: ContextVar[bool] = ContextVar("redlockd.redis_py.plain_commands", default=False)
 
-# The methods through which every command passes. Tracing libraries wrap the client's
-# `execute_command` instead, and cannot remove their wrapper from below another one.
+# The methods through which every command passes. Of several names, the first that exists applies.
+#
+# Tracing libraries wrap a client's `execute_command`, and cannot remove their wrapper from below
+# another one. Only redis-py 5.0 has no alternative.
+#
+# A blocking client is checked before it takes a connection, which a log handler may need. A handler
+# cannot wait for an asyncio connection.
 _HOOKS = (
-    (redis.connection, "send_command"),
-    (redis.connection, "pack_commands"),
-    (redis.asyncio.connection, "pack_command"),
+    (redis.client, "Redis", ("_execute_command", "execute_command")),
+    (redis.client, "Pipeline", ("execute_command",)),
+    (redis.cluster, "RedisCluster", ("_internal_execute_command", "execute_command")),
+    (redis.cluster, "ClusterPipeline", ("execute_command",)),
+    # In newer versions of redis-py, a cluster pipeline passes some commands straight to its strategy.
+    (redis.cluster, "PipelineStrategy", ("execute_command",)),
+    (redis.cluster, "TransactionStrategy", ("execute_command",)),
+    (redis.asyncio.connection, "AbstractConnection", ("pack_command",)),
 )
 
 # The packages that only pass a command on. A warning names their caller.
@@ -98,7 +109,7 @@ class _Watcher:
         if len(self.keys) > MAX_WATCHED_KEYS:
             self.keys.popitem(last=False)
 
-    def check(self, connection: Any, arguments: Sequence[Any]) -> None:
+    def check(self, sender: object, arguments: Sequence[Any]) -> None:
         command = _to_text(arguments[0]).upper()
         rule = self.rules.get(command)
         if rule is None or is_own_command.get():
@@ -106,13 +117,13 @@ class _Watcher:
 
         for key in arguments[rule.keys or slice(3, 3 + int(arguments[2]))]:
             # Removing the rule selects one thread, and lets a log handler itself use Redis.
-            if self._is_lock(connection, _to_text(key)) and self.rules.pop(command, None) is not None:
+            if self._is_lock(sender, _to_text(key)) and self.rules.pop(command, None) is not None:
                 message = "lock %.200r: %s%s reaches only the key in Redis, and not redlockd's lock; %s"
                 _log.warning(message, _to_text(key), command, _describe_caller(), rule.advice)
 
-    def _is_lock(self, connection: Any, key: str) -> bool:
-        known = self.keys.get(hash((int(connection.db or 0), key)), ())
-        return any(servers.leads_to(connection, server) for server in known)
+    def _is_lock(self, sender: object, key: str) -> bool:
+        known = self.keys.get(hash((servers.find_database(sender), key)), ())
+        return any(servers.leads_to(sender, server) for server in known)
 
 
 _watcher: _Watcher | None = None
@@ -124,11 +135,12 @@ def start() -> None:
     if _watcher is not None:
         return
     _watcher = watcher = _Watcher()
-    for module, name in _HOOKS:
-        target = module.AbstractConnection
+    for module, class_name, names in _HOOKS:
+        target = getattr(module, class_name, object)
+        name = next((name for name in names if name in vars(target)), names[0])
         original = vars(target).get(name)
         if hasattr(original, "__get__"):  # A mock is no method, and would receive an extra argument.
-            wrapper = _wrap(getattr(target, name), watcher, is_pipeline=name == "pack_commands")
+            wrapper = _wrap(getattr(target, name), watcher)
             watcher.methods[target, name] = original, wrapper
             setattr(target, name, wrapper)
 
@@ -156,25 +168,17 @@ def watch(lock: Any) -> None:
             reraise_interrupt(error)
 
 
-def _wrap(method: Callable[..., Any], watcher: _Watcher, is_pipeline: bool) -> Callable[..., Any]:
-    def check(connection: object, arguments: Sequence[object]) -> None:
+def _wrap(method: Callable[..., Any], watcher: _Watcher) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def call(sender: object, /, *arguments: object, **options: object) -> Any:
         try:
             if watcher.keys:
-                watcher.check(connection, arguments)
+                watcher.check(sender, arguments)
         except Exception as error:  # redis-py reports invalid arguments itself.
             reraise_interrupt(error)
+        return method(sender, *arguments, **options)
 
-    def call(connection: object, /, *arguments: object, **options: object) -> Any:
-        check(connection, arguments)
-        return method(connection, *arguments, **options)
-
-    def call_with_pipeline(connection: object, /, commands: Iterable[Sequence[object]]) -> Any:
-        commands = list(commands)
-        for arguments in commands:
-            check(connection, arguments)
-        return method(connection, commands)
-
-    return functools.wraps(method)(call_with_pipeline if is_pipeline else call)
+    return call
 
 
 def _to_text(value: object) -> str:

@@ -1,10 +1,17 @@
-"""Decides whether a connection of redis-py leads to the server that stores a lock."""
+"""Decides whether a command goes to the server that stores a lock.
+
+A command's *sender* is a blocking client, a pipeline or its strategy, or an asyncio connection.
+"""
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Hashable, Mapping
 from typing import Any
+
+from redis.asyncio.connection import AbstractConnection
+
+from . import library
 
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
 
@@ -16,14 +23,28 @@ def identify(client: Any) -> Hashable:
     return weakref.ref(client) if pool is None else _locate(pool.connection_kwargs)
 
 
-def leads_to(connection: Any, server: Hashable) -> bool:
-    """Returns whether a connection belongs to a server that `identify` has returned."""
-    location = _locate({name: getattr(connection, name, None) for name in ("connection_pool", "path", "host", "port")})
+def find_database(sender: object) -> int:
+    """Returns the number of a sender's database."""
+    return int(sender.db or 0) if isinstance(sender, AbstractConnection) else library.find_database(sender)
+
+
+def leads_to(sender: object, server: Hashable) -> bool:
+    """Returns whether a sender uses a server that `identify` has returned."""
     if not isinstance(server, weakref.ref):
-        return location == server
+        return server in _locate_all(sender)
 
     cluster = server()
-    return cluster is not None and any(location == _address(node.host, node.port) for node in cluster.get_nodes())
+    return cluster is not None and not _locate_all(sender).isdisjoint(_locate_all(cluster))
+
+
+def _locate_all(sender: Any) -> set[Hashable]:
+    if isinstance(sender, AbstractConnection):
+        return {_locate({name: getattr(sender, name, None) for name in ("connection_pool", "path", "host", "port")})}
+    if (pool := getattr(sender, "connection_pool", None)) is not None:
+        return {_locate(pool.connection_kwargs)}
+
+    cluster = getattr(sender, "_pipe", sender)  # A strategy knows the nodes only through its pipeline.
+    return {_address(node.host, node.port) for node in cluster.get_nodes()}
 
 
 def _locate(settings: Mapping[str, Any]) -> Hashable:
