@@ -13,7 +13,9 @@ import java.net.ServerSocket;
 import java.net.Socket;
 import java.net.SocketException;
 import java.net.URI;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -143,6 +145,20 @@ class ResetTest {
   }
 
   @Test
+  void failedHealthCheckResetsConnectionBeforeItsWaitersMove() throws Exception {
+    List<String> events = new CopyOnWriteArrayList<>();
+    EventLoop loop = new EventLoop();
+    Proxy proxy = new Proxy("proxy", loop, () -> new UnhealthyTransport(events));
+
+    CompletableFuture<?> waiter =
+        loop.submit(() -> proxy.acquire(acquire).handle((reply, error) -> events.add("failure")));
+    Await.result(waiter);
+
+    assertThat(events).containsExactly("reset", "failure");
+    assertThat(Await.result(wasReset)).isTrue();
+  }
+
+  @Test
   void unansweredReleaseStaysDeliverable() throws Exception {
     isLinkDown = true;
     timeOut(LockServiceGrpc.getReleaseMethod(), ReleaseRequest.getDefaultInstance());
@@ -175,5 +191,33 @@ class ResetTest {
         () ->
             transport.call(LockServiceGrpc.getGetMethod(), get, TIMEOUT).get().getWaiters()
                 == count);
+  }
+
+  /** A connection that fails health checks, never answers an acquire, and records its reset. */
+  private final class UnhealthyTransport implements Transport {
+    private final List<String> events;
+    private boolean hasWaiter;
+
+    UnhealthyTransport(List<String> events) {
+      this.events = events;
+    }
+
+    @Override
+    public <Q, R> CompletableFuture<R> call(
+        MethodDescriptor<Q, R> method, Q request, long timeout) {
+      if (method == Proxy.HEALTH_CHECK) {
+        return CompletableFuture.failedFuture(Status.DEADLINE_EXCEEDED.asRuntimeException());
+      }
+      hasWaiter = true;
+      return new CompletableFuture<>();
+    }
+
+    @Override
+    public void reset() {
+      if (hasWaiter) {
+        events.add("reset");
+        transport.reset();
+      }
+    }
   }
 }
