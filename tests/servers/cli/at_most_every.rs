@@ -12,10 +12,10 @@ use crate::support::*;
 /// Start delay of each simulated machine in milliseconds, which models clock skew.
 const CLOCK_SKEWS_MS: [u64; 5] = [0, 250, 500, 750, 1_000];
 
-/// Returns the cron command from `docs/recipes.md`, with this period and job substituted.
+/// Returns the cron command from `docs/scheduled-jobs.md`, with this period and job substituted.
 fn cron_command(period: Duration, job: &str) -> String {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes.md")).unwrap();
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/scheduled-jobs.md");
+    let page = std::fs::read_to_string(path).unwrap();
     let line = page
         .lines()
         .find(|line| line.contains("* * * *") && line.contains("--at-most-every"))

@@ -101,11 +101,11 @@ fn hours_left(lock: &CommandOutput) -> u64 {
     (objects(lock)[0]["hold_left_ms"].as_u64().unwrap() + 1_800_000) / 3_600_000
 }
 
-/// Returns the arguments of the first crontab entry in the recipes that runs `subcommand`, without
+/// Returns the arguments of the first crontab entry in the manual that runs `subcommand`, without
 /// the proxy addresses and the job's command.
 fn recipe(subcommand: &str) -> String {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes.md")).unwrap();
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/scheduled-jobs.md");
+    let page = std::fs::read_to_string(path).unwrap();
     let start =
         format!("* *  /usr/bin/redlockd {subcommand} --server proxy-1:50051,proxy-2:50051 ");
     let (_, entry) = page.lines().find_map(|line| line.split_once(&start)).unwrap();
