@@ -16,7 +16,7 @@ use crate::clock;
 
 use super::command::Command;
 use super::proxy_rotation::ProxyRotation;
-use super::session::{OpenedSession, Session};
+use super::session::{OpenAttempt, OpenedSession, Session};
 use super::state_machine::{LockStateMachine, ReleaseFailure, is_denial};
 
 /// Maximum number of unary `Release` RPCs in flight at once.
@@ -39,7 +39,7 @@ pub(super) enum Opening {
     /// The attempt has started, and its opening message has the sequence number `seq`.
     Started {
         seq: u64,
-        result: BoxFuture<'static, Result<OpenedSession, String>>,
+        result: BoxFuture<'static, OpenAttempt>,
     },
 }
 
@@ -81,7 +81,7 @@ pub(super) struct ReplacementSession {
 enum BackgroundTaskEvent {
     Command(Option<Command>),
     Received(Result<SessionResponse, String>),
-    Opened(Box<Result<OpenedSession, String>>),
+    Opened(Box<OpenAttempt>),
     SendReady(Option<mpsc::OwnedPermit<redlock_proto::SessionRequest>>),
     CallDone(Option<(u64, Result<ReleaseOutcome, ReleaseFailure>)>),
     Timer,
@@ -200,7 +200,9 @@ impl BackgroundTask {
 
     fn start_open(&mut self) {
         let proxy = self.proxies.all[self.proxies.last_tried].clone();
-        let time_limit = self.proxies.effective_timeout(self.machine.min_time_left(clock::now()));
+        let now = clock::now();
+        let time_limit = self.proxies.effective_timeout(self.machine.min_time_left(now));
+        let is_checked = self.proxies.is_checked(now, time_limit);
 
         let mut request = self.machine.open_request();
         if self.proxies.last_tried != self.proxies.current {
@@ -210,7 +212,7 @@ impl BackgroundTask {
 
         self.opening = Opening::Started {
             seq: request.seq,
-            result: Session::open(proxy, request, time_limit).boxed(),
+            result: Session::open(proxy, request, time_limit, is_checked).boxed(),
         };
     }
 
@@ -306,11 +308,14 @@ impl BackgroundTask {
         self.machine.forget_previous_session();
     }
 
-    fn on_opened(&mut self, opened: Result<OpenedSession, String>) {
+    fn on_opened(&mut self, attempt: OpenAttempt) {
         self.end_open();
-        let Ok(opened) = opened else { return };
-
         let now = clock::now();
+        if let Some(duration) = attempt.check_duration {
+            self.proxies.on_check_answered(now, duration);
+        }
+
+        let Ok(opened) = attempt.result else { return };
         self.proxies.opened_at.insert(self.proxies.last_tried, now);
 
         if opened.response.resumed {
@@ -415,7 +420,7 @@ async fn recv_if_connected(session: &mut Option<Session>) -> Result<SessionRespo
     }
 }
 
-async fn wait_for_open(opening: &mut Opening) -> Result<OpenedSession, String> {
+async fn wait_for_open(opening: &mut Opening) -> OpenAttempt {
     match opening {
         Opening::Started { result, .. } => result.await,
         Opening::Idle | Opening::Scheduled(_) => std::future::pending().await,

@@ -283,7 +283,7 @@ impl ClientBuilder {
             let mut failures = Vec::new();
             for (current, proxy) in proxies.iter().enumerate() {
                 let request = machine.first_open_request();
-                match Session::open(proxy.clone(), request, self.open_timeout).await {
+                match Session::open(proxy.clone(), request, self.open_timeout, false).await.result {
                     Err(reason) => failures.push(format!("{proxy}: {reason}")),
                     Ok(OpenedSession { session, send_times, response }) => {
                         machine.on_session(clock::now(), send_times, response);
@@ -324,6 +324,7 @@ impl ClientBuilder {
             current,
             attempts: 0,
             opened_at: BTreeMap::new(),
+            last_check: None,
             open_timeout: self.open_timeout,
         };
 

@@ -20,6 +20,19 @@ const SESSION_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Dura
 /// is about to expire.
 const MIN_OPEN_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// How long an answered health check counts for the next attempts at its address.
+const CHECK_LIFETIME: Duration = Duration::from_millis(1_500);
+
+/// A health check that a new connection has answered.
+#[derive(Debug)]
+pub(super) struct AnsweredCheck {
+    /// Index of the proxy.
+    proxy: usize,
+    /// The end of the attempt that sent the check.
+    at: Instant,
+    duration: Duration,
+}
+
 /// Round-robin selection of the next proxy to connect to.
 #[derive(Debug)]
 pub(super) struct ProxyRotation {
@@ -33,6 +46,7 @@ pub(super) struct ProxyRotation {
     pub(super) open_timeout: Duration,
     /// The time of the last failover to each proxy, by index.
     pub(super) opened_at: BTreeMap<usize, Instant>,
+    pub(super) last_check: Option<AnsweredCheck>,
 }
 
 impl ProxyRotation {
@@ -77,6 +91,23 @@ impl ProxyRotation {
         (opened_at + interval).saturating_duration_since(now)
     }
 
+    /// Records that the proxy that was selected last has answered a health check in `duration`.
+    pub(super) fn on_check_answered(&mut self, now: Instant, duration: Duration) {
+        self.last_check = Some(AnsweredCheck { proxy: self.last_tried, at: now, duration });
+    }
+
+    /// Returns whether a recent health check shows that the proxy that was selected last responds
+    /// well within `time_limit`.
+    ///
+    /// If every attempt sent two requests, a round robin over two proxies would send each opening
+    /// message to the same one.
+    pub(super) fn is_checked(&self, now: Instant, time_limit: Duration) -> bool {
+        self.last_check.as_ref().is_some_and(|check| {
+            let is_recent = now < check.at + CHECK_LIFETIME;
+            check.proxy == self.last_tried && is_recent && check.duration < time_limit / 2
+        })
+    }
+
     /// Returns how long to wait for one proxy to respond. The timeout shrinks when a held lease is
     /// about to expire, which leaves time to try other proxies.
     ///
@@ -95,19 +126,40 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn only_the_first_attempt_outlasts_the_connect_timeout_of_a_load_balancer() {
-        let connect_timeout = Duration::from_millis(500);
-        // The time that `redlockd run` has for a failover with the default TTL.
-        let left = Some(Duration::from_millis(1_600));
-        let mut rotation = ProxyRotation {
-            all: vec![Proxy::parse("balancer.invalid:50051", &Arc::default()).unwrap()],
+    fn rotation(address_count: usize) -> ProxyRotation {
+        let proxy = Proxy::parse("balancer.invalid:50051", &Arc::default()).unwrap();
+        ProxyRotation {
+            all: vec![proxy; address_count],
             last_tried: 0,
             current: 0,
             attempts: 0,
             open_timeout: Duration::from_secs(2),
             opened_at: BTreeMap::new(),
-        };
+            last_check: None,
+        }
+    }
+
+    #[test]
+    fn a_health_check_counts_only_if_it_is_recent_fast_enough_and_of_the_same_address() {
+        let (now, ms) = (crate::clock::now(), Duration::from_millis);
+        let mut rotation = rotation(2);
+        assert!(!rotation.is_checked(now, ms(400)));
+
+        rotation.on_check_answered(now, ms(100));
+        assert!(rotation.is_checked(now + SESSION_INTERVAL.1, ms(400)));
+        assert!(!rotation.is_checked(now + CHECK_LIFETIME, ms(400)));
+        assert!(!rotation.is_checked(now, ms(200)), "the response might miss the limit");
+
+        rotation.select_next(None, false);
+        assert!(!rotation.is_checked(now, ms(400)));
+    }
+
+    #[test]
+    fn only_the_first_attempt_outlasts_the_connect_timeout_of_a_load_balancer() {
+        let connect_timeout = Duration::from_millis(500);
+        // The time that `redlockd run` has for a failover with the default TTL.
+        let left = Some(Duration::from_millis(1_600));
+        let mut rotation = rotation(1);
 
         rotation.select_next(left, false);
         assert!(rotation.effective_timeout(left) > connect_timeout);

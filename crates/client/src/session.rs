@@ -67,34 +67,49 @@ pub(super) struct OpenedSession {
 
 type ErrorMessage = String;
 
+/// The outcome of [`Session::open`].
+pub(super) struct OpenAttempt {
+    pub(super) result: Result<OpenedSession, ErrorMessage>,
+    /// The time until the health check was answered. `None` if it was not sent or has failed.
+    pub(super) check_duration: Option<Duration>,
+}
+
 impl Session {
     /// Opens a session with `proxy`, failing after `time_limit`.
     ///
-    /// A request to resume ends the old stream even if its response is lost. It is therefore sent
-    /// only after the new connection has carried a response, and then has its own `time_limit`.
+    /// A request to resume ends the old stream even if its response is lost. It therefore has its
+    /// own `time_limit`, and follows a health check unless the address `is_checked` already.
     pub(super) async fn open(
         proxy: Proxy,
         request: OpenRequest,
         time_limit: Duration,
-    ) -> Result<OpenedSession, ErrorMessage> {
+        is_checked: bool,
+    ) -> OpenAttempt {
         let started = clock::now();
         let time_left = || time_limit.saturating_sub(clock::now() - started);
         let too_slow = |_| describe_timeout(&proxy, time_limit);
+        let is_resuming = !request.session_id.is_empty();
+        let mut check_duration = None;
 
-        let token = proxy.token();
-        let (calls, mut socket) =
-            timeout(time_limit, open_guarded(&proxy)).await.map_err(too_slow)??;
-        // A late opening message could take over the session.
-        socket.on_close = OnClose::Reset;
+        let open = async {
+            let token = proxy.token();
+            let (calls, mut socket) =
+                timeout(time_limit, open_guarded(&proxy)).await.map_err(too_slow)??;
+            // A late opening message could take over the session.
+            socket.on_close = OnClose::Reset;
 
-        let stream_timeout = if request.session_id.is_empty() {
-            time_left()
-        } else {
-            timeout(time_left(), round_trip(calls.clone())).await.map_err(too_slow)??;
-            time_limit
+            if is_resuming && !is_checked {
+                timeout(time_left(), round_trip(calls.clone())).await.map_err(too_slow)??;
+                check_duration = Some(clock::now() - started);
+            }
+
+            let stream_timeout = if is_resuming { time_limit } else { time_left() };
+            let stream = Self::open_stream(proxy.clone(), token, calls, socket, request);
+            timeout(stream_timeout, stream).await.map_err(too_slow)?
         };
-        let stream = Self::open_stream(proxy.clone(), token, calls, socket, request);
-        timeout(stream_timeout, stream).await.map_err(too_slow)?
+
+        let result = open.await;
+        OpenAttempt { result, check_duration }
     }
 
     async fn open_stream(

@@ -113,8 +113,9 @@ class Trial:
         def sessions() -> float:
             return sum(self.deployment.proxies[0].values("redlock_sessions"))
 
-        # See "Load balancers" in docs/deployment.md: nginx keeps sending connections to a proxy without a quorum.
-        is_known_limit = isinstance(way.caller, Commands) and "nginx" in way.name and self.fault.cut_off is redis_side
+        # See "Load balancers" in docs/deployment.md: amid other traffic, chance selects the proxy of a reconnect.
+        shares_nginx = isinstance(way.caller, Commands) and "nginx" in way.name and way in self._ways
+        is_known_limit = shares_nginx and self.fault.cut_off is redis_side
         ttl = TTL_BEHIND_NGINX if is_known_limit else DEFAULT_TTL
 
         earlier_sessions = sessions()
