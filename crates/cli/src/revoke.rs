@@ -5,10 +5,12 @@ use redlock_client::address::Calls;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::revoke_response::Outcome;
-use redlock_proto::{Deleted, Ending, GetRequest, RevokeRequest, RevokedHolder};
+use redlock_proto::{
+    Deleted, Ending, GetRequest, RevokeRequest, RevokedHolder, WhoAmIRequest, WhoAmIResponse,
+};
 use redlock_types::owner::is_drop_in;
 use redlock_types::text;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -115,10 +117,11 @@ async fn select_proxy(client: &ClientArgs, name: &str) -> Result<Calls, CliError
 
 /// Fails unless the proxy can read the lock. Without the `see` permission, its health decides.
 async fn check_quorum(calls: Calls, name: &str) -> Result<(), Status> {
-    let request = GetRequest { name: name.to_owned(), ..Default::default() };
-    match LockServiceClient::new(calls.clone()).get(request).await {
-        Err(status) if status.code() == Code::PermissionDenied => {}
-        result => return result.map(drop),
+    // A denied request would appear in the audit log.
+    let identity = OperatorServiceClient::new(calls.clone()).who_am_i(WhoAmIRequest {}).await?;
+    if can_see(identity.get_ref(), name) {
+        let request = GetRequest { name: name.to_owned(), ..Default::default() };
+        return LockServiceClient::new(calls).get(request).await.map(drop);
     }
 
     let request = HealthCheckRequest { service: "redlock.v1.LockService".to_owned() };
@@ -126,6 +129,14 @@ async fn check_quorum(calls: Calls, name: &str) -> Result<(), Status> {
         ServingStatus::Serving => Ok(()),
         _ => Err(Status::unavailable("the proxy has no quorum")),
     }
+}
+
+/// Returns whether a pattern allows `identity` to read the lock `name`.
+fn can_see(identity: &WhoAmIResponse, name: &str) -> bool {
+    identity.lock.iter().chain(&identity.see).any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
+    })
 }
 
 /// Converts the error of a revocation, and adds the next step if its result is unknown.
@@ -165,6 +176,20 @@ fn revoked_json(outcome: &str, owner: &str, lease: &str) -> JsonObject {
 mod tests {
     use super::*;
     use crate::test_support::{assert_json, ms};
+
+    #[test]
+    fn the_lock_and_see_patterns_allow_a_read() {
+        let patterns = |pattern: &str| vec![pattern.to_owned()];
+        let identity = WhoAmIResponse {
+            lock: patterns("jobs/*"),
+            see: patterns("report"),
+            force: patterns("*"),
+            ..WhoAmIResponse::default()
+        };
+
+        let results = ["jobs/a", "report", "reports", "other"].map(|name| can_see(&identity, name));
+        assert_eq!(results, [true, true, false, false]);
+    }
 
     #[test]
     fn outcome_json_is_stable() {

@@ -180,4 +180,5 @@ async fn a_revocation_without_the_see_permission_skips_a_proxy_without_a_quorum(
     let revoke = ["revoke", "a", "--reason", "dead", "--token-file", token.to_str().unwrap()];
     let is_served = || run_at(&first.url(), &second, &revoke).code == DONE;
     until("a revocation at the second proxy", async || is_served().then_some(())).await;
+    assert_eq!(second.metric_sum("redlock_requests_total", r#"rpc="Get""#).await, 0.0);
 }
