@@ -34,13 +34,14 @@ impl Api {
         let name = node_name("node", &node, group, &settings)?;
         let configured = &settings.configured_nodes;
         let index = configured.iter().position(|known| *known == name).ok_or_else(|| {
-            invalid_field(
-                "node",
-                format!(
+            let problem = match self.group_of_node(&name) {
+                Some(other) => format!("{name:?} is in another group; pass `--group {other}`"),
+                None => format!(
                     "{name:?} is not one of this proxy's nodes; choose one of {}",
                     configured.join(", ")
                 ),
-            )
+            };
+            invalid_field("node", problem)
         })?;
 
         let fields =
@@ -57,5 +58,14 @@ impl Api {
         let left =
             group.nodes()[index].status.vote_status.as_ref().and_then(|status| status.left());
         Ok(proto::ConfirmStoppedResponse { was_waiting, quarantine_left: left.map(proto_duration) })
+    }
+
+    /// Returns the name of the first group that has a node with the name or address `node`.
+    fn group_of_node(&self, node: &str) -> Option<&str> {
+        let group = self.coordinator.iter().find(|group| {
+            group.node_names().iter().any(|name| **name == *node)
+                || group.nodes().iter().any(|server| *server.address == *node)
+        })?;
+        Some(&group.name)
     }
 }

@@ -90,6 +90,18 @@ fn distinct_keys(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test]
+async fn confirm_stopped_names_the_group_of_a_node_outside_the_default_group() {
+    let groups = TwoGroups::bootstrap("\"eu/\"", &[]).await;
+    let proxy = groups.start_proxy(&[]).await;
+    let confirm = ["nodes", "confirm-stopped", &groups.eu.urls()[0]];
+
+    assert_contains(&run(&proxy, &confirm).stderr, &["pass `--group eu`"]);
+
+    let output = run(&proxy, &[&confirm[..], &["--group", "eu"]].concat());
+    assert_contains(&output.stdout, &["nothing to confirm"]);
+}
+
+#[tokio::test]
 async fn locks_are_routed_by_longest_prefix() {
     let groups = TwoGroups::bootstrap("\"eu/\", \"//eu/\"", &[]).await;
     let proxy = groups.start_proxy(&[]).await;
