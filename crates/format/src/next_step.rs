@@ -131,6 +131,10 @@ fn server_step(problem: &Problem<'_>) -> Option<String> {
     let may_hang = matches!(first.cause(), NodeCause::Timeout | NodeCause::Unspecified);
 
     Some(match (first.state(), first.role()) {
+        (NodeState::Down, _) if first.cause() == NodeCause::DnsTimeout => {
+            "Check the name servers in this proxy's `/etc/resolv.conf`, and the network to them."
+                .to_owned()
+        }
         // A hung server keeps its data, so a restart is not the first step.
         (NodeState::Down, _) if may_hang => format!(
             "Check the network to {address}, and that Redis runs there. If Redis hangs, look for \

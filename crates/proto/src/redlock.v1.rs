@@ -1395,8 +1395,9 @@ pub enum WatchEventKind {
     /// A quorum of nodes stored a new lease. If the client rejects the grant or it arrives too late, a
     /// release follows.
     Granted = 3,
-    /// The lock passed directly to a waiter: the previous lease was released and the new one granted
-    /// in one step.
+    /// The lock's lease was replaced in one step, so the lock was never free. The new lease can be a
+    /// waiter's. It can also be the same holder's: after a move to another proxy, a change of its long
+    /// hold, or a release with `keep_for`.
     HandedOver = 4,
     /// A quorum of nodes deleted a lease.
     Released = 5,
@@ -4045,6 +4046,8 @@ pub enum NodeCause {
     ClockStep = 6,
     /// The server has replaced an old server that may still grant locks.
     OldServer = 7,
+    /// The proxy cannot connect, because its DNS lookup of a hostname has no answer.
+    DnsTimeout = 8,
 }
 impl NodeCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4061,6 +4064,7 @@ impl NodeCause {
             Self::DataLoss => "NODE_CAUSE_DATA_LOSS",
             Self::ClockStep => "NODE_CAUSE_CLOCK_STEP",
             Self::OldServer => "NODE_CAUSE_OLD_SERVER",
+            Self::DnsTimeout => "NODE_CAUSE_DNS_TIMEOUT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4074,6 +4078,7 @@ impl NodeCause {
             "NODE_CAUSE_DATA_LOSS" => Some(Self::DataLoss),
             "NODE_CAUSE_CLOCK_STEP" => Some(Self::ClockStep),
             "NODE_CAUSE_OLD_SERVER" => Some(Self::OldServer),
+            "NODE_CAUSE_DNS_TIMEOUT" => Some(Self::DnsTimeout),
             _ => None,
         }
     }

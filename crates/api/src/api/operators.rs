@@ -275,6 +275,7 @@ pub fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -> proto
 fn node_cause(cause: ServerCause) -> proto::NodeCause {
     match cause {
         ServerCause::Timeout => proto::NodeCause::Timeout,
+        ServerCause::DnsTimeout => proto::NodeCause::DnsTimeout,
         ServerCause::OutOfMemory => proto::NodeCause::OutOfMemory,
         ServerCause::NotBootstrapped => proto::NodeCause::NotBootstrapped,
         ServerCause::DataLoss => proto::NodeCause::DataLoss,

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use redlock_types::dns;
+
 use crate::coordinator::ServerStatusSnapshot;
 use crate::node::connect::open_error::PRIMARY;
 use crate::node::{
@@ -53,6 +55,11 @@ impl ConnectionFailure {
     /// Returns whether a connection's error is a timeout, as opposed to a refusal or a reset.
     pub(crate) fn is_timeout(message: &str) -> bool {
         message.contains(OPEN_TIMEOUT) || message.contains(REPLY_TIMEOUT)
+    }
+
+    /// Returns whether a connection's error blames an unanswered DNS lookup.
+    pub(crate) fn is_dns_timeout(message: &str) -> bool {
+        message.contains(dns::Unanswered::SUFFIX)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::node::link::write_probe::is_out_of_memory;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerCause {
     Timeout,
+    DnsTimeout,
     OutOfMemory,
     NotBootstrapped,
     DataLoss,
@@ -50,6 +51,9 @@ impl ServerStatusSnapshot {
     pub fn cause(&self) -> Option<ServerCause> {
         Some(match (&self.status.reach, &self.status.vote_status) {
             (Reachability::Silent | Reachability::Suspended, _) => ServerCause::Timeout,
+            (Reachability::Down(why), _) if ConnectionFailure::is_dns_timeout(why) => {
+                ServerCause::DnsTimeout
+            }
             (Reachability::Down(why), _) if ConnectionFailure::is_timeout(why) => {
                 ServerCause::Timeout
             }

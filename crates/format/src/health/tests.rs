@@ -271,6 +271,14 @@ fn advice_for_a_server_that_may_hang_does_not_start_with_a_restart() {
 }
 
 #[test]
+fn advice_for_an_unanswered_lookup_names_the_name_servers() {
+    let unresolved = node(1, NodeState::Down, NodeCause::DnsTimeout);
+    for server in [unresolved.clone(), counter_server(unresolved)] {
+        assert!(step(vec![server]).starts_with("Check the name servers"));
+    }
+}
+
+#[test]
 fn a_down_server_outside_the_node_list_suggests_a_mistyped_address() {
     let step = |listed: &[&str]| {
         let named = |number, name: &str| NodeStatus { name: name.into(), ..down(number) };
