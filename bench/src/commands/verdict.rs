@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::report::labels::number;
 use crate::report::labels::{self, counted};
-use crate::report::text::number;
 use crate::results::{
     BenchResults, ErrorCount, FaultResult, LatencySummary, OpenLoopResult, RateStepResult,
 };

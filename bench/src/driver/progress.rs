@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::output;
-use crate::report::text::number;
+use crate::report::labels::number;
 use crate::results::TimelineSample;
 use crate::servers::{BenchServers, proxy};
 

@@ -1,11 +1,20 @@
 //! Labels for measurements, which the text and HTML reports share.
 
-use super::text::number;
 use crate::results::{
     BenchResults, ClosedLoopResult, ErrorCount, FaultPhaseResult, FaultResult, OpenLoopResult,
     RateStepResult, ServerSetup,
 };
 use crate::servers::DEFAULT_NODE_COUNT;
+
+/// Formats a number with fewer decimal places the larger it is.
+pub fn number(value: f64) -> String {
+    match value.abs() {
+        large if large >= 1000.0 => format!("{value:.0}"),
+        large if large >= 10.0 => format!("{value:.1}"),
+        small if small < 0.1 => format!("{value:.3}"),
+        _ => format!("{value:.2}"),
+    }
+}
 
 /// Formats a client count, such as `1 client` or `64 clients`.
 pub fn clients(number: u32) -> String {
@@ -104,4 +113,16 @@ pub fn phase(fault: &FaultResult, when: &str) -> String {
 pub fn phases(fault: &FaultResult) -> impl Iterator<Item = (&'static str, &FaultPhaseResult)> {
     let after = fault.after.as_ref().map(|after| ("after", after));
     [("before", &fault.before), ("during", &fault.during)].into_iter().chain(after)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_have_about_three_digits() {
+        let numbers =
+            [12345.6, 123.45, 12.345, 1.2345, 0.12345, 0.012345, f64::INFINITY].map(number);
+        assert_eq!(numbers, ["12346", "123.5", "12.3", "1.23", "0.12", "0.012", "inf"]);
+    }
 }

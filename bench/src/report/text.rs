@@ -1,22 +1,12 @@
 //! Formats benchmark results as Markdown tables that are also readable in a terminal.
 
-use super::labels::{achieved, clients, counted, failures, phases, setup};
+use super::labels::{achieved, clients, counted, failures, number, phases, setup};
 use super::shards;
 use super::table::{MISSING, markdown};
 use crate::results::{
     BenchResults, ClosedLoopResult, ErrorCount, FaultResult, GoalDirection, GoalStatus,
     OpenLoopResult, PerformanceGoal, RateStepResult, RedisUsage, SafetyChecks, ShardResult,
 };
-
-/// Formats a number with fewer decimal places the larger it is.
-pub fn number(value: f64) -> String {
-    match value.abs() {
-        large if large >= 1000.0 => format!("{value:.0}"),
-        large if large >= 10.0 => format!("{value:.1}"),
-        small if small < 0.1 => format!("{value:.3}"),
-        _ => format!("{value:.2}"),
-    }
-}
 
 /// Returns a warning line that names the unoptimized programs, or `None` if there are none.
 pub fn build_warning(optimized_generator: bool, unoptimized_proxy: bool) -> Option<String> {
@@ -487,12 +477,5 @@ mod tests {
             "{table}"
         );
         assert!(lines[5].contains("not measured") && lines[6].contains("MISSED"), "{table}");
-    }
-
-    #[test]
-    fn numbers_have_about_three_digits() {
-        let numbers =
-            [12345.6, 123.45, 12.345, 1.2345, 0.12345, 0.012345, f64::INFINITY].map(number);
-        assert_eq!(numbers, ["12346", "123.5", "12.3", "1.23", "0.12", "0.012", "inf"]);
     }
 }

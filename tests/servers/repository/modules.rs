@@ -174,7 +174,7 @@ fn siblings(directory: &Path, all: &[PathBuf]) -> Vec<(String, Vec<String>)> {
 
 #[test]
 fn sibling_modules_have_no_import_cycle() {
-    let all = library();
+    let all = [library(), sources(&root().join("bench/src"))].concat();
     let mut rounds = 0;
     // The test above covers the top level of these crates, whose aliases form cycles with `compat`.
     let with_aliases = ["src/lib.rs", "crates/api/src/lib.rs", "crates/cluster/src/lib.rs"]

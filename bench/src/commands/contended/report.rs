@@ -3,8 +3,8 @@
 use std::fmt;
 
 use crate::driver::contenders::ContentionStats;
+pub use crate::report::labels::number;
 use crate::report::table::markdown;
-pub use crate::report::text::number;
 
 /// The maximum number of failure messages in the report.
 const MAX_FAILURE_EXAMPLES: usize = 10;
