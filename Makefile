@@ -27,6 +27,7 @@ test-all: test-tools test-alerts test-rust test-generated test-clients test-sim
 ## lint: Run rustfmt, clippy, rustdoc and the linters for Lua, Python and shell
 lint: lint-tools lint-lua lint-shell clippy doc
 	$(CARGO) fmt --all --check
+	$(CARGO) fmt --manifest-path tests/fuzz/Cargo.toml --check
 
 ## proto: Regenerate crates/proto after a change in proto/
 proto:

@@ -30,9 +30,11 @@ lint-shell:
 deny: $(DENY)
 	$(DENY) --locked check bans licenses sources
 
-clippy:
+clippy: tests/fuzz/Cargo.lock
+	@tools/need c++=g++
 	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients --test topologies -- -D warnings
 	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
+	$(CARGO) clippy --config $(COLD_BUILD_CONFIG) --manifest-path tests/fuzz/Cargo.toml --target-dir $(TARGET) -- -D warnings
 
 # The example and --all-features select the dependency features that `clippy` has already checked.
 doc:
