@@ -45,7 +45,7 @@ OPT_LEVEL ?= 1
 LONG_TEST = CARGO_PROFILE_DEV_OPT_LEVEL=$(OPT_LEVEL) $(CARGO_TEST)
 
 # The targets that share the optimized build. `.ci/run` sets the same variables.
-OPTIMIZED := test-build test-rust test-slow test-generated test-clients test-sim mutants \
+OPTIMIZED := test-build test-rust test-slow test-generated test-clients test-sim mutants evidence \
   $(if $(filter dev,$(PROFILE)),micro micro-renew)
 $(OPTIMIZED): export CARGO_PROFILE_DEV_OPT_LEVEL = $(OPT_LEVEL)
 ifneq ($(OPT_LEVEL),0)

@@ -11,7 +11,7 @@ LIST = (ROOT / "tests/long-checks.txt").read_text()
 class RunChecks(MachineTest):
     def setUp(self) -> None:
         super().setUp()
-        for name in ["date", "mkdir"]:
+        for name in ["date", "grep", "mkdir"]:
             (self.directory / name).symlink_to(shutil.which(name))
         self.logs = self.directory / "evidence"
 
@@ -23,6 +23,9 @@ class RunChecks(MachineTest):
         self.assertRegex(output, r"\n\nfirst +FAILED \(3\) .*first.log\nsecond +ok .*\ntotal: 1 passed; 1 failed;")
         self.assertEqual((self.logs / "first.log").read_text(), "+ broken\nok\ncause\n")
         self.assertEqual((self.logs / "second.log").read_text(), "+ echo FAILED\nFAILED\n")
+
+    def test_a_filter_that_selects_no_test_fails(self) -> None:
+        self.assertIn("total: 0 passed; 1 failed;", self.run_checks("renamed echo running 0 tests", status=1))
 
     def test_a_check_that_reads_its_input_consumes_no_later_check(self) -> None:
         self.assertIn("total: 2 passed; 0 failed;", self.run_checks("first wc\nsecond true"))
