@@ -3,7 +3,7 @@
 //! The engine performs no I/O. It has no async code, does not log, generates no random numbers and
 //! reads no clock. Callers pass in times, random numbers and node replies, and receive the next
 //! step as a value. Every decision can therefore be tested deterministically. The pages in
-//! `docs/design/protocol/` specify the rules, and `docs/protocol.md` indexes them.
+//! `docs/design/protocol/` specify the rules.
 //!
 //! # Modules
 //!

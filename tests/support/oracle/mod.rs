@@ -1,6 +1,6 @@
 //! The test oracle, which checks a recorded history against the locking guarantees.
 //!
-//! Each checker module covers one invariant from `docs/protocol.md`. The same checks apply to
+//! Each checker module covers one invariant from `docs/design/protocol/`. These checks apply to
 //! simulated runs and to runs on real servers.
 #![allow(dead_code)]
 

@@ -1,5 +1,5 @@
 //! Measures lock latency and availability with nodes in one, two or three simulated regions.
-//! `make prove-regions` prints the table in `docs/regions.md`.
+//! `make prove-regions` prints them as a table.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
