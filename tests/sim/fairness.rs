@@ -122,7 +122,8 @@ async fn distant_waiter(stage: ScenarioDriver, name: &str, slots: u32, count: us
     let job = if slots == 1 { QUICK_JOB } else { QUICK_SLOT_JOB };
     let workers = Workers::start(&stage, name, slots, count, job);
     let busy_proxies = stage.world.size.proxies as u32 - 1;
-    // The first wait also opens the subscription, which takes as long as two turns.
+    // The first wait also opens the subscription, which takes as long as two turns. The limit
+    // does not cover a semaphore's longest search for a free slot, which precedes the turn request.
     let limit = TURN * slots * (2 + 3 * busy_proxies);
 
     let reader = if slots == 1 { HoldMode::Shared } else { HoldMode::Exclusive };
