@@ -18,7 +18,7 @@ use redlockd_engine::membership::FencingCounterKind;
 use crate::availability::{Job, require_all_votes, violate};
 use crate::deployments::{keep_safety_violations, pick};
 use crate::faults::{Fault, FaultPlan, SurvivingData};
-use crate::oracle::history::{History, LeaseId, RunTime};
+use crate::oracle::history::{HeldInterval, History, Lease, LeaseId, RunTime};
 use crate::oracle::{Assumptions, Violation, check_history, overlaps};
 use crate::partial::ttl;
 use crate::run::{RunResult, simulate};
@@ -89,6 +89,18 @@ struct Log {
     commands: Vec<Command>,
     has_failed_over: bool,
     old_primary_stopped: Option<RunTime>,
+}
+
+impl Log {
+    fn record_command(
+        &mut self,
+        sent: RunTime,
+        answered: RunTime,
+        nodes: Vec<[BTreeSet<String>; 2]>,
+    ) {
+        let last_lost_grant = self.old_primary_stopped.map_or(sent, |stopped| stopped.max(sent));
+        self.commands.push(Command { last_lost_grant, answered, nodes });
+    }
 }
 
 /// A command that may have resumed nodes.
@@ -372,9 +384,7 @@ impl Run<'_> {
         }
 
         let nodes = before.into_iter().zip(self.stored_locks()).map(Into::into).collect();
-        let mut log = self.log.borrow_mut();
-        let last_lost_grant = log.old_primary_stopped.map_or(sent, |stopped| stopped.max(sent));
-        log.commands.push(Command { last_lost_grant, answered: shared.now(), nodes });
+        self.log.borrow_mut().record_command(sent, shared.now(), nodes);
         result.is_ok()
     }
 
@@ -393,4 +403,35 @@ impl Run<'_> {
         }
         stored
     }
+}
+
+/// The command waits for the failover margin, within which the old primary grants a lock.
+#[test]
+fn a_lock_that_only_the_old_primary_stored_counts_as_lost() {
+    let at = RunTime::from_secs;
+    let (sent, old_primary_stopped, answered) = (at(1), at(3), at(5));
+    let lease = |client: &str, granted| Lease {
+        name: "job".to_owned(),
+        shared: false,
+        client: client.to_owned(),
+        token: None,
+        not_before: granted,
+        granted_by: granted,
+        held: Some(HeldInterval { from: granted, until: at(20) }),
+    };
+
+    let is_excused = |first_grant| {
+        let mut log = Log { old_primary_stopped: Some(old_primary_stopped), ..Log::default() };
+        log.values.insert(0, "a value that the replica lacks".to_owned());
+        log.record_command(sent, answered, vec![Default::default()]);
+
+        let leases = vec![lease("alice", first_grant), lease("bob", answered + at(1))];
+        let history = History { leases, ..History::default() };
+        let mut run = RunResult { history, violations: Vec::new(), events: BTreeSet::new() };
+        excuse_lost_locks(&mut run, &log, 1);
+        run.violations.is_empty()
+    };
+
+    assert!(is_excused(old_primary_stopped - at(1)));
+    assert!(!is_excused(old_primary_stopped + at(1)));
 }

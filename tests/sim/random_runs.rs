@@ -285,24 +285,6 @@ fn wanted_seeds() -> u64 {
     env_number("SIM_SEEDS").unwrap_or(sample_of(DEFAULT_SEEDS))
 }
 
-/// Replays a run in which a session acquires a lock whose old key is on two of four nodes.
-#[test]
-fn a_session_acquire_may_retry_a_split_vote() {
-    let variant = RunVariant::Faults(Some(SevereFault::MajorityLosesKeys));
-    let result = run_one(756_107_312, FencingCounterKind::Designated, variant);
-
-    assert!(result.violations.is_empty(), "{:#?}", result.violations);
-}
-
-/// A semaphore request retries after its wait, and wins slot 0 from a waiter for the plain lock.
-#[test]
-fn a_grant_after_the_wait_overtakes_no_waiter() {
-    let variant = RunVariant::Faults(Some(SevereFault::ClockAhead));
-    let result = run_one(235_680_136, FencingCounterKind::Quorum, variant);
-
-    assert!(result.violations.is_empty(), "{:#?}", result.violations);
-}
-
 #[test]
 fn every_guarantee_holds_under_baseline_faults() {
     match env_number("SIM_SEED") {
@@ -402,67 +384,6 @@ fn an_ended_quarantine_exposes_only_lost_locks() {
     if sum.runs >= ended_quarantines::RUNS_FOR_COVERAGE {
         assert_eq!(sum.events, ended_quarantines::expected_events());
     }
-}
-
-/// The command waits for the failover margin, within which the old primary grants a lock.
-#[test]
-fn a_lock_that_only_the_old_primary_stored_counts_as_lost() {
-    let run = ended_quarantines::random(93_098_453, FencingCounterKind::Quorum, false);
-    assert!(run.violations.is_empty(), "{:?}", run.violations);
-}
-
-/// Seeds 14 and 70 reload a stale file in a partition, and seed 83 beside a wrong DNS answer. Seed
-/// 41 resumes while the fastest clock is unread.
-#[test]
-fn rare_runs_of_identity_and_maintenance_pass() {
-    let stray = |seed| crate::stray_proxy::random(seed, FencingCounterKind::Quorum, false);
-    let maintenance = crate::maintenance::random(41, FencingCounterKind::Quorum, false);
-    for run in [stray(14), stray(70), stray(83), maintenance] {
-        assert!(run.violations.is_empty(), "{:?}", run.violations);
-    }
-}
-
-/// A proxy restores its ID on one server, which has inherited the address of another node.
-#[test]
-fn a_proxy_follows_a_new_id_after_its_servers_have_swapped_addresses() {
-    let run = crate::healing::random(8_013_140, FencingCounterKind::Designated, false);
-    assert!(run.violations.is_empty(), "{:?}", run.violations);
-}
-
-/// One of two swapped servers is renamed while the other node is still known by its `run_id`.
-#[test]
-fn a_renamed_server_is_no_duplicate_of_its_previous_node() {
-    let run = crate::healing::random(5_100_007, FencingCounterKind::Quorum, false);
-    assert!(run.violations.is_empty(), "{:?}", run.violations);
-}
-
-/// A proxy reads the restored cluster ID while its write of a new one is in flight.
-#[test]
-fn a_new_id_that_loses_a_race_is_replaced() {
-    let run = crate::healing::random(6_100_026, FencingCounterKind::Designated, false);
-    assert!(run.violations.is_empty(), "{:?}", run.violations);
-}
-
-/// A call times out for the third time in a row, and an overlapping call then succeeds.
-#[test]
-fn a_node_is_up_after_an_overlapping_call_closes_its_breaker() {
-    let run = run_one(7_000_248, FencingCounterKind::Designated, BASELINE);
-    assert!(run.violations.is_empty(), "{:?}", run.violations);
-}
-
-/// A client closes its session while two of its adoptions are in flight.
-#[test]
-fn closing_a_session_ends_the_leases_that_it_is_adopting() {
-    let variant = RunVariant::Faults(Some(SevereFault::Forgets));
-    let run = run_one(270_102_484, FencingCounterKind::Designated, variant);
-    assert!(run.violations.is_empty(), "{:?}", run.violations);
-}
-
-/// A retry replaces only the parent key of a path before its first attempt is granted.
-#[test]
-fn a_retry_supersedes_an_attempt_through_any_of_its_keys() {
-    let run = run_one(270_102_418, FencingCounterKind::Quorum, RunVariant::Migrations);
-    assert!(run.violations.is_empty(), "{:?}", run.violations);
 }
 
 /// Exclusion, token order and finality survive failovers, restarts and interrupted changes.

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use crate::oracle::history::{RecoveryCheck, RunTime};
 use crate::oracle::{Assumptions, Violation};
 use crate::random_runs::env_number;
-use crate::run::simulate;
+use crate::run::{RUN_END, RunResult, simulate};
 use crate::sample_size::sample_of;
 use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
@@ -59,12 +59,7 @@ impl ScriptedScenario {
     /// With a long node timeout, only exclusion, tokens, recovery, session events and the starvation
     /// of writers are checked, because proxies then wait for nodes that are late or gone.
     pub fn violation(&self, seed: u64, verbose: bool) -> Option<Violation> {
-        let judged = simulate(seed, self.size, Assumptions::Guarded, verbose, |world| async move {
-            let stage = ScenarioDriver { world };
-            // Wait until every proxy has connected.
-            stage.wait(1_000).await;
-            (self.script)(stage).await;
-        });
+        let judged = run_script(seed, self.size, verbose, self.script);
         judged.history.lines().iter().filter(|_| verbose).for_each(|line| println!("{line}"));
 
         let has_long_timeout = self.size.node_timeout >= Duration::from_secs(1);
@@ -74,6 +69,30 @@ impl ScriptedScenario {
         };
         judged.violations.into_iter().find(|violation| !has_long_timeout || counts(violation))
     }
+}
+
+/// Runs `script` once every proxy has connected.
+fn run_script<F: Future<Output = ()>>(
+    seed: u64,
+    size: WorldConfig,
+    verbose: bool,
+    script: impl FnOnce(ScenarioDriver) -> F,
+) -> RunResult {
+    simulate(seed, size, Assumptions::Guarded, verbose, |world| async move {
+        let stage = ScenarioDriver { world };
+        stage.wait(1_000).await;
+        script(stage).await;
+    })
+}
+
+/// Runs `script` for a test of what the simulation records. Panics if the script hangs.
+pub fn record<F: Future<Output = ()>>(
+    size: WorldConfig,
+    script: impl FnOnce(ScenarioDriver) -> F,
+) -> RunResult {
+    let run = run_script(1, size, false, script);
+    assert!(run.history.calls.iter().all(|call| call.what != RUN_END), "the script hangs");
+    run
 }
 
 /// Returns every scripted scenario.

@@ -6,14 +6,13 @@ use redlockd_engine::membership::MembershipView;
 use redlockd_engine::nodes::membership_record::IncarnationId;
 use redlockd_engine::nodes::node_identity::DataLossPolicy::{Resume, Wait};
 
-use super::{MAX_TTL_MS, scenario};
+use super::{IDENTITY_KEY, MAX_TTL_MS, scenario};
 use crate::fake_redis::EvictionPolicy::{self, AllKeys, NoEviction, Volatile};
 use crate::fake_redis::Server;
 use crate::scripted::{ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::proxy::Proxy;
 
 const LOCK_KEY: &str = "lock:orders/42";
-const IDENTITY_KEY: &str = "redlockd:identity";
 const FOREIGN_KEY: &str = "cache entry";
 
 pub(super) fn scenarios() -> Vec<ScriptedScenario> {

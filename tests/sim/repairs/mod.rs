@@ -3,6 +3,7 @@
 mod addresses;
 mod clock_step;
 mod clock_tokens;
+mod cluster_id_races;
 mod eviction_baseline;
 mod full_server;
 mod rollouts;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{FencingCounterKind, MembershipView};
-use redlockd_engine::nodes::node_identity::DataLossPolicy;
+use redlockd_engine::nodes::node_identity::{DataLossPolicy, NodeIdentity};
 
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario};
 use crate::world::WorldConfig;
@@ -21,12 +22,18 @@ use crate::world::proxy::Proxy;
 
 const MAX_TTL_MS: u64 = 2_000;
 
+/// The time within which every node must vote again. It covers a rename and a quarantine.
+const HEAL_TIMEOUT: Duration = Duration::from_secs(45);
+
+const IDENTITY_KEY: &str = "redlockd:identity";
+
 type Script = fn(ScenarioDriver) -> BoxFuture<'static, ()>;
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
     [
         rollouts::scenarios(),
         addresses::scenarios(),
+        cluster_id_races::scenarios(),
         token_floor::scenarios(),
         full_server::scenarios(),
         eviction_baseline::scenarios(),
@@ -70,6 +77,16 @@ impl ScenarioDriver {
 
     fn read_view<T>(&self, proxy: usize, read: impl FnOnce(&MembershipView) -> T) -> T {
         self.world.proxy(proxy).coordinator.weakest().read_membership(read).unwrap()
+    }
+
+    fn identity_at(&self, site: usize) -> NodeIdentity {
+        NodeIdentity::parse(&self.world.value_at(site, IDENTITY_KEY).unwrap_or_default())
+    }
+
+    /// Waits until the proxy has read its cluster ID on every node.
+    async fn wait_for_cluster_id(&self, proxy: usize) {
+        let has_id = || self.read_view(proxy, MembershipView::is_cluster_id_stored);
+        self.eventually("a stored cluster ID", has_id).await;
     }
 
     fn all_vote(&self, proxy: usize) -> bool {

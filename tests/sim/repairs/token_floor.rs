@@ -16,6 +16,7 @@ pub(super) fn scenarios() -> Vec<ScriptedScenario> {
         scenario("two recoveries under resume", 3, 1, |stage| boxed(two_recoveries(stage, Resume))),
         scenario("uninformed recovery under wait", 3, 1, |stage| boxed(new_proxy(stage, Wait))),
         scenario("uninformed recovery under resume", 3, 1, |stage| boxed(new_proxy(stage, Resume))),
+        scenario("resumption beside a stopped node", 3, 1, |stage| boxed(stopped_node(stage))),
     ]
 }
 
@@ -29,12 +30,17 @@ async fn lose_majority(stage: &ScenarioDriver) -> u64 {
     stage.world.shared.state().history.leases[held.granted.lease].token.expect("a token")
 }
 
-/// Returns a token from the clock of [`AHEAD`], and stops that node.
-async fn take_early_token(stage: &ScenarioDriver, policy: DataLossPolicy) -> u64 {
-    stage.set_policy(policy).await;
+/// Restarts [`AHEAD`] with a clock that is one minute ahead.
+async fn advance_clock(stage: &ScenarioDriver) {
     stage.world.shared.state().sites[AHEAD].clock.offset_us += 60_000_000;
     stage.restart_empty(AHEAD).await;
     stage.wait_for_voters(0, 3).await;
+}
+
+/// Returns a token from the clock of [`AHEAD`], and stops that node.
+async fn take_early_token(stage: &ScenarioDriver, policy: DataLossPolicy) -> u64 {
+    stage.set_policy(policy).await;
+    advance_clock(stage).await;
 
     let token = lose_majority(stage).await;
     stage.world.stop_server(AHEAD);
@@ -53,4 +59,16 @@ async fn new_proxy(stage: ScenarioDriver, policy: DataLossPolicy) {
     let first = take_early_token(&stage, policy).await;
     stage.restart_proxy(0);
     stage.require("a token from the other clocks", lose_majority(&stage).await < first);
+}
+
+/// Another proxy can have resumed from the clock of [`AHEAD`] just before that node stopped.
+async fn stopped_node(stage: ScenarioDriver) {
+    stage.set_policy(Resume).await;
+    advance_clock(&stage).await;
+    let now = stage.world.shared.now();
+    let clock_us = stage.world.shared.state().sites[AHEAD].wall_clock(now).micros;
+
+    stage.world.stop_server(AHEAD);
+    stage.wait(1_000).await;
+    stage.require("a token above the stopped node's clock", lose_majority(&stage).await > clock_us);
 }

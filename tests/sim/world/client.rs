@@ -21,7 +21,7 @@ use crate::oracle::history::{
 };
 
 /// The parameters that control the behaviour of all clients in a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Workload {
     pub names: usize,
     /// The TTLs from which clients choose, in milliseconds.

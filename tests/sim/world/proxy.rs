@@ -567,11 +567,8 @@ impl Proxy {
         };
         drop(entered);
 
-        // An attempt after the end of the wait retries a split vote, outside the queue.
-        if let (Ok(grant), Some(waits)) = (&outcome, &mut waits)
-            && grant.started() < received + want.wait
-        {
-            waits.got(slot(&grant.lock_id()));
+        if let (Ok(grant), Some(waits)) = (&outcome, &mut waits) {
+            waits.got(slot(&grant.lock_id()), grant.started() - received);
         }
         drop(waits);
         let grant = match outcome {
@@ -774,11 +771,7 @@ impl Proxy {
             left: None,
         });
 
-        WaitRecordGuard {
-            shared: &self.shared,
-            number: waits.len() - 1,
-            ends: self.shared.now() + want.wait,
-        }
+        WaitRecordGuard { shared: &self.shared, number: waits.len() - 1, length: want.wait }
     }
 
     fn enter(&self, what: String, bound: Duration) -> CallRecordGuard<'_> {
@@ -816,12 +809,18 @@ impl Proxy {
 struct WaitRecordGuard<'a> {
     shared: &'a SharedWorld,
     number: usize,
-    /// The end of the wait. A request may retry a split vote afterwards, but has left the queue.
-    ends: RunTime,
+    /// The length of the wait. A request that has found no evidence of a holder by its end leaves
+    /// the queue, and continues like a request without a wait.
+    length: Duration,
 }
 
 impl WaitRecordGuard<'_> {
-    fn got(&mut self, slot: u32) {
+    /// Records a grant, unless its attempt started after the wait, and thus outside the queue.
+    fn got(&mut self, slot: u32, started_after: Duration) {
+        if started_after >= self.length {
+            return;
+        }
+
         let now = self.shared.now();
         let wait = &mut self.shared.state().history.waits[self.number];
         (wait.got, wait.slot) = (Some(now), slot);
@@ -833,7 +832,7 @@ impl Drop for WaitRecordGuard<'_> {
         let now = self.shared.now();
         // The history has already been taken when a finished run's tasks are dropped.
         if let Some(wait) = self.shared.state().history.waits.get_mut(self.number) {
-            wait.left = Some(now.min(self.ends));
+            wait.left = Some(now.min(wait.joined + self.length));
         }
     }
 }
@@ -871,5 +870,54 @@ pub fn label(failure: &AcquireError) -> &'static str {
         AcquireError::Deadline => "deadline",
         AcquireError::Deadlock(_) => "circle",
         AcquireError::Draining => "draining",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scripted::{LONG_TTL_MS, SIZE, record};
+
+    #[test]
+    fn a_grant_overtakes_a_waiter_only_if_its_attempt_started_within_the_wait() {
+        let ms = Duration::from_millis;
+        let violations = |started_after| {
+            let run = record(SIZE, async |stage| {
+                let proxy = stage.world.proxy(0);
+                let request = |who, wait| LockRequest { wait, ..stage.request(who, "job", 1_000) };
+                let _alice = proxy.record_wait(&request("alice", ms(10_000)));
+                stage.wait(10).await;
+
+                let mut bob = proxy.record_wait(&request("bob", ms(100)));
+                stage.wait(200).await;
+                bob.got(0, started_after);
+                stage.wait(10).await;
+            });
+            Vec::from_iter(run.violations.iter().map(|violation| violation.invariant))
+        };
+
+        assert_eq!(violations(ms(99)), ["fifo"]);
+        assert_eq!(violations(ms(100)), [""; 0]);
+    }
+
+    #[test]
+    fn a_retry_supersedes_an_attempt_through_any_of_its_keys() {
+        let run = record(SIZE, async |stage| {
+            let mut want = stage.request("alice", "//orders/42", LONG_TTL_MS);
+            want.request = Some((b"a request id of 16+ bytes".to_vec(), 1));
+            let id = stage.hold(0, &want).await.unwrap();
+
+            // The second attempt reaches only the key of the parent path.
+            let parent = lock_parts(&id).into_iter().find(|key| key.name != id.name).unwrap();
+            let (request, _) = parent.value.as_str().split_once('.').unwrap();
+            let shared = &stage.world.shared;
+            shared.state().landed.insert(format!("{request}.2.nonce"), vec![shared.now()]);
+            assert!(!is_superseded(&shared.state().landed, id.value.as_str()));
+
+            stage.world.proxy(0).granted(&want, &id, shared.now());
+        });
+
+        let promised = Vec::from_iter(run.history.promises.iter().map(|promise| promise.lease));
+        assert_eq!((run.history.leases.len(), promised), (2, vec![0]));
     }
 }

@@ -788,3 +788,55 @@ fn take_where<V>(map: &mut BTreeMap<Seq, V>, fits: impl Fn(&V) -> bool) -> Vec<V
     let seqs: Vec<Seq> = map.iter().filter(|(_, value)| fits(value)).map(|(seq, _)| *seq).collect();
     seqs.iter().filter_map(|seq| map.remove(seq)).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scripted::{LONG_TTL_MS, SIZE, ScenarioDriver, record};
+    use crate::world::WorldConfig;
+    use crate::world::net::NetworkRoute;
+    use crate::world::proxy::RESPONSE_ALLOWANCE;
+
+    const NAME: &str = "orders/42";
+
+    fn session_client(stage: &ScenarioDriver, label: &str) -> SessionClient {
+        let client = Arc::new(Client::new(&stage.world, label, 0));
+        SessionClient::new(client, Workload::default())
+    }
+
+    /// An old key on two of four nodes splits every vote.
+    #[test]
+    fn a_session_acquire_may_retry_a_split_vote() {
+        let run = record(WorldConfig { nodes: 4, ..SIZE }, async |stage| {
+            stage.hold(1, &stage.request("alice", NAME, LONG_TTL_MS)).await;
+            stage.stop_holding();
+            stage.wait(100).await;
+            (0..2).for_each(|site| stage.world.delete_keys(site, "lock:"));
+
+            // At this distance, the retries end by their timeout instead of their number.
+            let route = NetworkRoute::fixed(Duration::from_millis(50));
+            stage.world.shared.state().routes[0].fill(route);
+            let bob = session_client(&stage, "bob");
+            bob.acquire_and_listen(0, NAME, LONG_TTL_MS, Duration::from_secs(10)).await;
+        });
+
+        let call = run.history.calls.iter().find(|call| call.what.contains("by bob")).unwrap();
+        assert!(call.answered > Some(call.sent + RESPONSE_ALLOWANCE), "too few retries: {call:?}");
+        assert!(run.violations.is_empty(), "{:#?}", run.violations);
+    }
+
+    #[test]
+    fn closing_a_session_ends_the_leases_that_it_is_adopting() {
+        let run = record(SIZE, async |stage| {
+            let (_, held) = stage.try_acquire("alice", 0, LONG_TTL_MS).await.unwrap();
+            let alice = session_client(&stage, "alice");
+            let mut session = alice.open(1);
+
+            alice.ask_to_adopt(&mut session, vec![alice.track(held, None, None)], 1, false);
+            alice.mark_all_released(&mut session);
+        });
+
+        let held = run.history.leases[0].held.unwrap();
+        assert_eq!(held.until, held.from);
+    }
+}

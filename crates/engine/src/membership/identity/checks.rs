@@ -102,8 +102,9 @@ impl MembershipView {
         (0..self.nodes.len()).any(|node| {
             // A wrong DNS answer can have led this view to a server that is not the one in use.
             let in_use = self.server_in_use(node, IncarnationId::NONE);
+            let is_in_use = in_use.is_none_or(|(entry, _)| endpoint == Some(&entry.endpoint));
             self.identity.accepted_endpoint(node) == endpoint
-                && in_use.is_none_or(|(entry, _)| endpoint == Some(&entry.endpoint))
+                && (is_in_use || mutant!("reload-trusts-a-wrong-dns-answer"))
         })
     }
 

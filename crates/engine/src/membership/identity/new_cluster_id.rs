@@ -187,7 +187,7 @@ impl Identity {
             .any(|(_, reading)| reading.endpoint == *endpoint && reading.identity.node != *name);
 
         let tests = self.history.tests.get(endpoint);
-        is_other_node
+        (is_other_node && !mutant!("inherited-address-blocks-a-new-id"))
             || tests.is_some_and(|tests| tests.show_stopped_server(conditions.accepts_silence))
             || self.readings_with(Some(id)).any(|(_, reading)| reading.endpoint == *endpoint)
     }
@@ -223,7 +223,8 @@ impl Identity {
         quorum: Quorum,
     ) -> bool {
         let Some(id) = reading.identity.cluster else { return false };
-        let is_own = self.history.previous == Some(id) || id.was_created_from(self.seed);
+        let is_created = id.was_created_from(self.seed) && !mutant!("losing-id-stays-refused");
+        let is_own = self.history.previous == Some(id) || is_created;
         is_own
             && self.cluster_id.is_some()
             && self.servers[node].accepted.as_ref() == Some(&reading.endpoint)

@@ -149,6 +149,9 @@ impl MembershipView {
 
         let recent = self
             .members()
+            .filter(|node| {
+                !mutant!("resumption-ignores-a-stopped-node") || self.nodes[*node].is_reachable()
+            })
             .filter(|node| now < self.nodes[*node].last_reply_at() + MAX_CLOCK_READING_AGE);
         let latest_ms = recent.map(|node| self.now_ms(node, now)).max().unwrap_or_default();
         latest_ms.saturating_mul(1_000)
