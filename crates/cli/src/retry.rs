@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use redlock_client::address::Calls;
 use redlock_types::clock;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
+use tonic_types::StatusExt;
 
 use crate::client_args::{OutputFormat, Retry};
 use crate::{CliError, ClientArgs, ExitCode, ServerOptions};
@@ -18,6 +19,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay after the first attempt, which doubles up to [`MAX_BACKOFF`].
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// How long to wait for a rate limit. The lowest limit admits one request per second.
+const RATE_LIMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends a call that is safe to repeat. After a transient error, retries it at the next proxy.
 pub(crate) async fn call<T>(
@@ -44,6 +48,28 @@ pub(crate) async fn call<T>(
         clock::sleep_until(retry_at).await;
         delay = MAX_BACKOFF.min(2 * delay);
         proxy += 1;
+    }
+}
+
+/// Repeats a call for a short time while a rate limit rejects it. A rejected call has no effect.
+pub(crate) async fn while_rate_limited<T>(
+    mut call: impl AsyncFnMut() -> Result<Response<T>, Status>,
+) -> Result<T, Status> {
+    let deadline = clock::now() + RATE_LIMIT_TIMEOUT;
+
+    loop {
+        let status = match call().await {
+            Err(status) if status.code() == Code::ResourceExhausted => status,
+            result => return result.map(Response::into_inner),
+        };
+
+        let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
+        let retry_at =
+            delay.map(|delay| clock::now() + delay.clamp(MIN_BACKOFF, RATE_LIMIT_TIMEOUT));
+        match retry_at {
+            Some(retry_at) if retry_at < deadline => clock::sleep_until(retry_at).await,
+            _ => return Err(status),
+        }
     }
 }
 

@@ -18,6 +18,7 @@ use tonic_health::pb::health_client::HealthClient;
 use super::{CliError, ClientArgs, ExitCode};
 use crate::error::{is_unanswered, unexpected_response};
 use crate::json::JsonObject;
+use crate::retry::while_rate_limited;
 use redlockd_format::duration::format_proto_duration;
 use redlockd_format::holder::{DROP_IN_NOTICE, owner_label};
 
@@ -53,10 +54,11 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
     let request =
         RevokeRequest { name: args.name.clone(), reason: args.reason, if_lease, now: args.now };
 
-    // The request is sent only once, because a copy could end the next holder's lease.
-    let calls = select_proxy(&args.client, &args.name).await?;
-    let response = OperatorServiceClient::new(calls).revoke(request).await;
-    let response = response.map_err(with_retry_advice)?.into_inner();
+    // A request that may have had an effect is not resent, because a copy could end the next
+    // holder's lease. The selection can use up a low rate limit.
+    let mut operator = OperatorServiceClient::new(select_proxy(&args.client, &args.name).await?);
+    let response = while_rate_limited(async || operator.revoke(request.clone()).await).await;
+    let response = response.map_err(with_retry_advice)?;
 
     let name = text::name(&args.name);
     let outcome = response.outcome.ok_or_else(unexpected_response)?;
@@ -118,10 +120,12 @@ async fn select_proxy(client: &ClientArgs, name: &str) -> Result<Calls, CliError
 /// Fails unless the proxy can read the lock. Without the `see` permission, its health decides.
 async fn check_quorum(calls: Calls, name: &str) -> Result<(), Status> {
     // A denied request would appear in the audit log.
-    let identity = OperatorServiceClient::new(calls.clone()).who_am_i(WhoAmIRequest {}).await?;
-    if can_see(identity.get_ref(), name) {
+    let mut operator = OperatorServiceClient::new(calls.clone());
+    let identity = while_rate_limited(async || operator.who_am_i(WhoAmIRequest {}).await).await?;
+    if can_see(&identity, name) {
+        let mut locks = LockServiceClient::new(calls);
         let request = GetRequest { name: name.to_owned(), ..Default::default() };
-        return LockServiceClient::new(calls).get(request).await.map(drop);
+        return while_rate_limited(async || locks.get(request.clone()).await).await.map(drop);
     }
 
     let request = HealthCheckRequest { service: "redlock.v1.LockService".to_owned() };
