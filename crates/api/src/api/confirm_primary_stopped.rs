@@ -37,7 +37,8 @@ impl Api {
             let problem = match self.group_of_node(&name) {
                 Some(other) => format!("{name:?} is in another group; pass `--group {other}`"),
                 None => format!(
-                    "{name:?} is not one of this proxy's nodes; choose one of {}",
+                    "{name:?} is not one of this proxy's nodes; the group {} has {}",
+                    group.name,
                     configured.join(", ")
                 ),
             };

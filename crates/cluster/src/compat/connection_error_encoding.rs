@@ -23,6 +23,9 @@ const OPEN_TIMEOUT: &str = "the Redis connection attempt timed out after ";
 const REPLY_TIMEOUT: &str = "the node did not respond for ";
 
 impl ConnectionFailure {
+    /// The message for a server whose first connection attempt is still pending.
+    pub(crate) const NOT_CONNECTED: &str = "not connected yet";
+
     /// Decodes the message of a [`ConnectionError`].
     pub fn decode(message: &str) -> Self {
         let login_position = message.split([' ', '(']).position(|word| word == LOGIN);
@@ -52,9 +55,9 @@ impl ConnectionFailure {
         format!("{REPLY_TIMEOUT}{timeout}").into()
     }
 
-    /// Returns whether a connection's error is a timeout, as opposed to a refusal or a reset.
+    /// Returns whether a connection's error is a missing response, and not a refusal or a reset.
     pub(crate) fn is_timeout(message: &str) -> bool {
-        message.contains(OPEN_TIMEOUT) || message.contains(REPLY_TIMEOUT)
+        [OPEN_TIMEOUT, REPLY_TIMEOUT, Self::NOT_CONNECTED].iter().any(|text| message.contains(text))
     }
 
     /// Returns whether a connection's error blames an unanswered DNS lookup.

@@ -23,6 +23,16 @@ pub enum ServerCause {
 }
 
 impl ServerCause {
+    fn of_connection_error(message: &str) -> Self {
+        if ConnectionFailure::is_dns_timeout(message) {
+            Self::DnsTimeout
+        } else if ConnectionFailure::is_timeout(message) {
+            Self::Timeout
+        } else {
+            Self::Other
+        }
+    }
+
     pub(super) fn of_vote_status(status: &VoteStatus) -> Self {
         match status {
             _ if status.awaits_old_server() => Self::OldServer,
@@ -51,13 +61,8 @@ impl ServerStatusSnapshot {
     pub fn cause(&self) -> Option<ServerCause> {
         Some(match (&self.status.reach, &self.status.vote_status) {
             (Reachability::Silent | Reachability::Suspended, _) => ServerCause::Timeout,
-            (Reachability::Down(why), _) if ConnectionFailure::is_dns_timeout(why) => {
-                ServerCause::DnsTimeout
-            }
-            (Reachability::Down(why), _) if ConnectionFailure::is_timeout(why) => {
-                ServerCause::Timeout
-            }
-            (Reachability::Down(_) | Reachability::Unfit(_), _) => ServerCause::Other,
+            (Reachability::Down(why), _) => ServerCause::of_connection_error(why),
+            (Reachability::Unfit(_), _) => ServerCause::Other,
             (Reachability::Up, None | Some(VoteStatus::Votes)) => {
                 let is_full = is_out_of_memory(self.status.refuses.as_deref()?);
                 if is_full { ServerCause::OutOfMemory } else { ServerCause::Other }
@@ -99,5 +104,27 @@ pub(super) fn explain_refusal(error: &str) -> String {
     match error.contains("NOREPLICAS") {
         true => format!("{error} (start a replica, or set min-replicas-to-write to 0)"),
         false => error.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_response_is_a_timeout_and_a_lookup_can_explain_it() {
+        let timeout = ConnectionFailure::open_timeout_message("2s");
+        let lookup = format!("{timeout}, because the DNS lookup of redis-1 has no answer");
+
+        for (message, cause) in [
+            (&*timeout, ServerCause::Timeout),
+            (ConnectionFailure::NOT_CONNECTED, ServerCause::Timeout),
+            (&lookup, ServerCause::DnsTimeout),
+            // The name of a stopped container does not resolve either.
+            ("the DNS lookup of redis-1 failed: Name or service not known", ServerCause::Other),
+            ("Connection refused", ServerCause::Other),
+        ] {
+            assert_eq!(ServerCause::of_connection_error(message), cause, "{message}");
+        }
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::late_replies::LateReplyPolicy;
 use crate::node::pipeline::is_plain_set;
-use crate::node::{Op, Operation, ReplyMetadata};
+use crate::node::{ConnectionFailure, Op, Operation, ReplyMetadata};
 
 pub use crate::compat::op_methods::QueuedOp;
 
@@ -194,7 +194,7 @@ impl OperationQueue {
     /// Creates a queue for up to `capacity` operations. Lock releases that cannot be sent are
     /// dropped after `release_ttl`.
     pub fn new(node: NodeIndex, capacity: usize, release_ttl: Duration) -> Self {
-        let reach = Reachability::Down("not connected yet".into());
+        let reach = Reachability::Down(ConnectionFailure::NOT_CONNECTED.into());
         Self {
             node,
             state: Mutex::new(OperationQueueState {
