@@ -3,6 +3,7 @@
 import contextlib
 import enum
 import functools
+import gc
 import importlib.util
 import itertools
 import logging
@@ -99,6 +100,16 @@ class OneRedis(WarningCase):
                 with patch.object(log, "warning", lambda message, *_: client.rpush("{job}log", message)):
                     call()
                 self.assertIsNotNone(client.lpop("{job}log"))
+
+    def test_a_lock_is_remembered_after_its_client_is_gone(self) -> None:
+        with self.installed() as warnings:
+            with self.deployment.connect() as client:
+                self.use_lock("job", client)
+            del client
+            gc.collect()
+
+            self.redis.delete("job")
+        self.assertEqual(len(warnings), 1)
 
     def test_the_same_key_on_another_server_is_no_lock(self) -> None:
         port = self.deployment.start_redis()

@@ -33,8 +33,9 @@ def leads_to(sender: object, server: Hashable) -> bool:
     if not isinstance(server, weakref.ref):
         return server in _locate_all(sender)
 
+    # Without the lock's client, its nodes are unknown, so any server may be one of them.
     cluster = server()
-    return cluster is not None and not _locate_all(sender).isdisjoint(_locate_all(cluster))
+    return cluster is None or not _locate_all(sender).isdisjoint(_locate_all(cluster))
 
 
 def _locate_all(sender: Any) -> set[Hashable]:
