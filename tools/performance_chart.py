@@ -10,7 +10,7 @@ from html import escape
 from pathlib import Path
 from typing import Any, NamedTuple
 
-WIDTH, LABEL_WIDTH, TOP, ROW_HEIGHT = 760, 350, 44, 26
+WIDTH, LABEL_WIDTH, TOP, ROW_HEIGHT = 760, 350, 62, 26
 #: The ratios on the logarithmic axis.
 TICKS = (0.25, 0.5, 1, 2, 4, 8, 16)
 #: The label of each target that is compared with rslock.
@@ -46,13 +46,20 @@ def client_bars(rows: list[dict[str, Any]]) -> list[Bar]:
     ]
 
 
+def describe_counters(results: dict[str, Any]) -> str:
+    """Returns which fencing counter each kind of comparison used."""
+    if "--quorum-counter" in results["run"]["command"]:
+        return "The comparisons with rslock use the quorum counter, and the others a counter server."
+    return "All comparisons use a counter server."
+
+
 def x_position(ratio: float) -> float:
     """Returns the horizontal position of a ratio. Ratios beyond the axis end at its edge."""
     share = math.log(ratio / TICKS[0]) / math.log(TICKS[-1] / TICKS[0])
     return round(LABEL_WIDTH + (WIDTH - LABEL_WIDTH - 20) * min(max(share, 0.0), 1.0), 1)
 
 
-def draw(bars: list[Bar]) -> str:
+def draw(bars: list[Bar], subtitle: str) -> str:
     """Returns an SVG document in which each bar extends from 1 to its ratio."""
     bottom = TOP + ROW_HEIGHT * len(bars)
     title = "Throughput of redlockd divided by that of other systems, on five loopback nodes"
@@ -62,6 +69,7 @@ def draw(bars: list[Bar]) -> str:
         f"<title>{title}</title>",
         '<rect width="100%" height="100%" fill="#fff"/>',
         f'<text x="12" y="24" font-size="15" font-weight="bold">{title}</text>',
+        f'<text x="12" y="44">{subtitle}</text>',
     ]
     for tick in TICKS:
         x, color = x_position(tick), "#333" if tick == 1 else "#ddd"
@@ -83,7 +91,7 @@ def main() -> None:
         sys.exit(__doc__)
     try:
         suite, clients = (json.loads(Path(name).read_text(encoding="utf-8")) for name in sys.argv[1:])
-        print(draw(suite_bars(suite) + client_bars(clients)))
+        print(draw(suite_bars(suite) + client_bars(clients), describe_counters(suite)))
     except (OSError, ValueError, KeyError) as error:
         sys.exit(f"error: cannot read the results ({error!r}); run `make bench bench-clients` without ARGS")
 
