@@ -176,7 +176,7 @@ async fn status_page_responds_with_many_locks_and_waiters() {
         .fold(0.0, f64::max);
 
     println!(
-        "{held} locks held, {waiting} waiters: {complete} of {} page loads reported all of them",
+        "{held} held, {waiting} waiting: {complete} of {} page loads reported all of them",
         loads.len()
     );
     println!(
