@@ -35,6 +35,18 @@ impl Cluster {
         until("the cluster ID", || async { common() }).await.to_string()
     }
 
+    /// Waits until every node lists the counter server as in use. Before that, a proxy with another
+    /// counter server can take its place.
+    pub async fn wait_for_counter_in_use(&self) {
+        let address = self.counter().address();
+        let lists = |node: &Redis| node.cli(&["GET", "redlockd:in-use:servers"]).contains(&address);
+
+        until("the counter server to be in use", || async {
+            self.nodes.iter().all(lists).then_some(())
+        })
+        .await;
+    }
+
     pub fn urls(&self) -> Vec<String> {
         self.nodes.iter().map(Redis::url).collect()
     }

@@ -3,6 +3,10 @@
 /// Timeouts that a busy machine meets, for tests that are not about timeouts.
 pub const PATIENT: [&str; 4] = ["--nodes-timeout", "1s", "--fencing-timeout", "1s"];
 
+/// Makes the counter server's in-use entry, which lasts three probe intervals, outlast a stall of
+/// the machine.
+pub const LASTING_COUNTER_USE: [&str; 2] = ["--nodes-probe-interval", "2s"];
+
 /// Limits leases to ten seconds, which also shortens the quarantine after a majority loses data.
 pub const SHORT_TTL: [&str; 4] = ["--limits-max-ttl", "10s", "--limits-default-ttl", "10s"];
 

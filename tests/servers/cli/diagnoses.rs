@@ -41,7 +41,7 @@ fn limit_memory(server: &Redis, bytes: &str) {
 #[tokio::test]
 async fn a_failed_counter_server_leads_every_summary() {
     let Deployment { mut cluster, proxy } =
-        Deployment::nodes(3).patient().counter_server().start().await;
+        Deployment::nodes(3).patient().flags(&LASTING_COUNTER_USE).counter_server().start().await;
     let urls = cluster.urls();
     let assert_verdict = |counter: &Redis, verdict: &str| {
         let report = run_on_servers("check", &urls, Some(counter)).stdout;
@@ -49,6 +49,7 @@ async fn a_failed_counter_server_leads_every_summary() {
     };
     assert_verdict(cluster.counter(), "Locks can be granted.");
 
+    cluster.wait_for_counter_in_use().await;
     let other_counter = Redis::start(&[]);
     let misled = Proxy::builder().urls(&urls).patient();
     let misled = misled.flags(&["--fencing-url", &other_counter.url()]).spawn().await;

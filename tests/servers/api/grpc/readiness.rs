@@ -91,8 +91,9 @@ async fn a_proxy_whose_counter_has_never_worked_halts_a_rollout() {
 #[tokio::test]
 async fn a_proxy_with_another_counter_server_leaves_the_rotation() {
     let Deployment { cluster, proxy } =
-        Deployment::nodes(3).counter_server().patient().start().await;
+        Deployment::nodes(3).counter_server().patient().flags(&LASTING_COUNTER_USE).start().await;
     granted(&mut proxy.client().await, request_for("job")).await;
+    cluster.wait_for_counter_in_use().await;
 
     let other_counter = Redis::start(&[]);
     let stray = cluster.proxy().counter_url(&other_counter.url()).spawn().await;

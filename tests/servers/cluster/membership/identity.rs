@@ -187,21 +187,12 @@ async fn a_paused_proxy_follows_two_replacements() {
 
 #[tokio::test]
 async fn a_proxy_with_another_counter_server_waits_until_the_first_is_unused() {
-    // The in-use entry lasts three probe intervals, which must outlast a stall of the machine.
-    let flags = ["--nodes-probe-interval", "2s"];
     let other = Redis::start(&[]);
     let mut cluster = Deployment::nodes(3).patient().counter_server().without_bootstrap();
-    let builder = cluster.proxy().flags(&flags);
+    let builder = cluster.proxy().flags(&LASTING_COUNTER_USE);
     builder.bootstrap().await;
     let proxy = builder.start().await;
-
-    until("the counter server to be in use", || async {
-        let lists = |node: &Redis| {
-            node.cli(&["GET", "redlockd:in-use:servers"]).contains(&cluster.counter().address())
-        };
-        cluster.nodes.iter().all(lists).then_some(())
-    })
-    .await;
+    cluster.wait_for_counter_in_use().await;
 
     let stray = cluster.proxy().counter_url(&other.url()).spawn().await;
     stray.wait_for_voting(3).await;
