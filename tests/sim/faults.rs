@@ -332,7 +332,8 @@ impl Fault {
             Self::Crash { site, down, keeps } => crash(world, site, down, keeps).await,
             Self::Stop { site, span } => {
                 let until = shared.fault(server(world, site), "stopped", span);
-                shared.state().sites[site].paused_until = until;
+                let earlier_end = shared.state().sites[site].paused_until;
+                shared.state().sites[site].paused_until = earlier_end.max(until);
                 shared.sleep(span).await;
             }
             Self::Save { site } => {

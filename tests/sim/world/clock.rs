@@ -116,12 +116,16 @@ impl ProcessState {
         *self.0.lock().expect("nobody panics with it")
     }
 
-    /// Pauses the process until `until`, unless it is dead.
+    /// Pauses the process until `until`, unless it is dead or already paused for longer.
+    ///
+    /// A shortened pause would resume only the tasks that are not yet waiting for its end.
     pub fn pause(&self, until: RunTime) {
         let mut state = self.0.lock().expect("nobody panics with it");
-        if *state != RunState::Never {
-            *state = RunState::Until(until);
-        }
+        *state = match *state {
+            RunState::Yes => RunState::Until(until),
+            RunState::Until(end) => RunState::Until(end.max(until)),
+            RunState::Never => RunState::Never,
+        };
     }
 
     /// Marks the process as permanently dead.
@@ -144,5 +148,15 @@ impl ProcessState {
                 RunState::Never => std::future::pending().await,
             }
         }
+    }
+}
+
+#[test]
+fn overlapping_pauses_last_until_the_latest_end() {
+    let process = ProcessState::default();
+
+    for (until, end) in [(5, 5), (2, 5), (7, 7)] {
+        process.pause(RunTime::from_secs(until));
+        assert_eq!(process.state(), RunState::Until(RunTime::from_secs(end)));
     }
 }
