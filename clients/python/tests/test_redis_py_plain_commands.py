@@ -103,6 +103,7 @@ class OneRedis(WarningCase):
 
     def test_a_lock_is_remembered_after_its_client_is_gone(self) -> None:
         with self.installed() as warnings:
+            self.use_lock("other")  # redis-py's scripts keep the first client that takes a lock.
             with self.deployment.connect() as client:
                 self.use_lock("job", client)
             del client
