@@ -161,18 +161,21 @@ async fn a_revocation_goes_to_a_proxy_that_can_read_the_lock_or_else_to_the_firs
 }
 
 #[tokio::test]
-async fn selecting_a_proxy_does_not_fail_a_revocation_under_the_lowest_rate_limit() {
+async fn a_revocation_under_the_lowest_rate_limit_skips_a_proxy_without_a_quorum() {
     let access = AccessFixture::new();
     let limited = "force = [\"*\"]\nsee = [\"*\"]\nrate = 1";
     access.write(&[("worker", "lock = [\"*\"]"), ("public", limited)]);
+    let mut lost = Deployment::nodes(1).patient().bootstrap().await;
     let cluster = Deployment::nodes(1).patient().bootstrap().await;
-    let (first, second) = (access.proxy(&cluster, &[]).await, access.proxy(&cluster, &[]).await);
+    let (first, second) = (access.proxy(&lost, &[]).await, access.proxy(&cluster, &[]).await);
     let acquire = ["acquire", "a", "--ttl", "4m", "-w", "1m"];
-    assert_succeeded(&access.run_as(&first, "worker", &acquire));
+    assert_succeeded(&access.run_as(&second, "worker", &acquire));
+    lost.nodes[0].kill();
 
     let token = access.token("public");
     let revoke = ["revoke", "a", "--reason", "dead", "--token-file", token.to_str().unwrap()];
-    assert_succeeded(&run_at(&first.url(), &second, &revoke));
+    let is_served = || run_at(&first.url(), &second, &revoke).code == DONE;
+    until("a revocation at the second proxy", async || is_served().then_some(())).await;
 }
 
 #[tokio::test]
