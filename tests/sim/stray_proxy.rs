@@ -13,6 +13,7 @@ use rand::{Rng, SeedableRng};
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{FencingCounterKind, MembershipView};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use crate::availability::{Job, require_all_votes, run_short_jobs, violate};
 use crate::deployments::{keep_safety_violations, pick};
@@ -211,8 +212,9 @@ async fn make_mistake(world: &Arc<World>, servers: &WrongServers, is_quiet: bool
 
     shared.note(format_args!("the stray proxy gets {list:?}; by a reload: {is_reload}"));
     let mut reloads = JoinSet::new();
+    let corrected = CancellationToken::new();
     match is_reload {
-        true => _ = reloads.spawn(reload_until_accepted(world.clone(), list.clone())),
+        true => _ = reloads.spawn(retry_reload(world.clone(), list.clone(), corrected.clone())),
         false => point_all(world, STRAY, &list),
     }
 
@@ -243,20 +245,22 @@ async fn make_mistake(world: &Arc<World>, servers: &WrongServers, is_quiet: bool
         _ => {}
     }
 
-    reloads.shutdown().await;
+    // A pending reload must end first. The DNS answers of the next mistake could make its list
+    // right, and the proxy would then keep that list.
+    corrected.cancel();
+    reloads.join_all().await;
     point_all(world, STRAY, &correct);
 }
 
-async fn reload_until_accepted(world: Arc<World>, list: Vec<usize>) {
+/// Reloads `list` until the stray proxy accepts it, or until the file is `corrected`.
+async fn retry_reload(world: Arc<World>, list: Vec<usize>, corrected: CancellationToken) {
     let mut is_retry = false;
-    loop {
-        // A reload that has begun must finish, so that it closes its connections.
-        let reload = tokio::spawn(world.proxy(STRAY).reload(world.clone(), list.clone(), is_retry));
-        if reload.await.unwrap() {
+    while !corrected.is_cancelled() {
+        if world.proxy(STRAY).reload(world.clone(), list.clone(), is_retry).await {
             return;
         }
 
         is_retry = true;
-        world.shared.sleep(Duration::from_secs(5)).await;
+        corrected.run_until_cancelled(world.shared.sleep(Duration::from_secs(5))).await;
     }
 }
