@@ -113,8 +113,8 @@ struct StreamState {
     open: Vec<PendingCall>,
     /// The time until which the client does not read events.
     deaf_until: RunTime,
-    /// Whether the client has hung permanently.
-    is_hung: bool,
+    /// Whether the client has hung permanently or lost the stream, and so needs no response.
+    is_abandoned: bool,
 }
 
 /// The client's end of a simulated session stream.
@@ -248,7 +248,7 @@ impl SessionStream {
         let proxy = self.world.proxy(self.proxy);
         let open = {
             let book = &mut *self.book();
-            book.is_hung = true;
+            book.is_abandoned = true;
             std::mem::take(&mut book.open)
         };
         open.into_iter().for_each(|open| proxy.close_call(open.call));
@@ -408,7 +408,7 @@ impl ProxyEnd {
         what: String,
         wait: Duration,
     ) {
-        if self.book().is_hung {
+        if self.book().is_abandoned {
             return;
         }
         let deaf = self.book().deaf_until.saturating_sub(self.proxy.shared.now());
@@ -456,7 +456,11 @@ impl ProxyEnd {
                 Some((_, None)) => {
                     return self.close_calls(|open| open.work != PendingKind::ReleaseAtTheEnd);
                 }
-                _ => return self.close_calls(|_| true),
+                // The proxy may still read requests that the client sent before it lost the stream.
+                _ => {
+                    self.book().is_abandoned = true;
+                    return self.close_calls(|_| true);
+                }
             }
         }
     }
