@@ -121,6 +121,13 @@ pub async fn next_of_kind(
     }
 }
 
+/// Returns the number of `PUBLISH` and `SPUBLISH` commands that `member` has run.
+fn count_publishes(cluster: &RedisCluster, member: usize) -> u64 {
+    let stats = cluster.command(member, &["INFO", "commandstats"]).unwrap().concat();
+    let counts = stats.split("publish:calls=").skip(1);
+    counts.map(|rest| rest.split_once(',').unwrap().0.parse::<u64>().unwrap()).sum()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_no_grant_for_a_refused_attempt() {
     let cluster = start_cluster(3, 0);
@@ -132,11 +139,14 @@ async fn watch_reports_no_grant_for_a_refused_attempt() {
     on_key(&cluster, SLOTS[0], "DEL", "lock:held");
 
     let mut events = watch_all(&proxy).await;
-    // The first slot accepts these attempts, and publishes them.
-    for _ in 0..5 {
-        contended(&mut client, request_for("held")).await;
+    let before = count_publishes(&cluster, 0);
+    // The first slot would accept an attempt, but the proxy does not send every refused one there.
+    until("the first slot to publish a refused attempt", || async {
+        contended(&mut client.clone(), request_for("held")).await;
         proxy.idle().await;
-    }
+        (count_publishes(&cluster, 0) > before).then_some(())
+    })
+    .await;
 
     granted(&mut client, request_for("marker")).await;
     assert_eq!(next_of_kind(&mut events, WatchEventKind::Granted).await.name, "marker");
