@@ -2,7 +2,7 @@
 
 # The test binaries that `make test` builds, apart from the simulation. Only `make test-all` builds the others.
 QUICK_BINARIES := --lib --test paused --test servers
-OTHER_BINARIES := --bins --test api --test clients --test load --test topologies
+OTHER_BINARIES := --bins --test clients --test load --test topologies
 # The sample of the simulation in `make test`. CI omits it, and runs `make test-sim`.
 QUICK_SIM := --test sim
 
@@ -29,7 +29,7 @@ SLOW_SUITES = \
   $(SLOW_NODE) RUST_TEST_THREADS=3 tools/run-ignored 'slow fault run' $(SUITE) --test servers \; \
   $(SLOW_NODE) TEST_PORTABLE_PLATFORM=1 $(SUITE) --test servers -- cli::run:: cli::terminal:: cli::dev:: cli::failures:: \; \
   SLOW_NODE_SEED= $(SUITE) --test clients \; \
-  $(SLOW_NODE) $(SUITE) --bins --test api --test load --test topologies \; \
+  $(SLOW_NODE) $(SUITE) --bins --test load --test topologies \; \
   $(SUITE) --doc \;
 
 test test-rust test-slow: export RUST_TEST_THREADS = $(TEST_THREADS)

@@ -10,7 +10,7 @@ MYPY := MYPYPATH=tests:tests/external/browser:clients/python $(VENV)/bin/mypy --
 lint-tools: $(VENV)/ready
 	$(VENV)/bin/ruff format --no-cache --check $(LINTED_PYTHON)
 	$(VENV)/bin/ruff check --no-cache $(LINTED_PYTHON)
-	$(MYPY) tools/record_api tools/*.py
+	$(MYPY) tools/*.py
 	$(MYPY) --exclude test_services tests/harness tests/deployment/{network,operations} tests/external/{parity,services}
 	for script in $(TYPED_SCRIPTS); do $(MYPY) $$script || exit 1; done
 
@@ -33,7 +33,7 @@ deny: $(DENY)
 clippy: tests/fuzz/Cargo.lock
 	@tools/need c++=g++
 	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients --test topologies -- -D warnings
-	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
+	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --no-default-features --lib -- -D warnings
 	$(CARGO) clippy --config $(COLD_BUILD_CONFIG) --manifest-path tests/fuzz/Cargo.toml --target-dir $(TARGET) -- -D warnings
 
 # The example and --all-features select the dependency features that `clippy` has already checked.
@@ -46,8 +46,4 @@ doc:
 check-macos check-windows check-msrv:
 	tools/cross-check $(@:check-%=%) $(ARGS)
 
-## record-api: Record the public API of COMMIT=.. in all five languages
-record-api:
-	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
-
-.PHONY: lint-tools lint-lua lint-shell deny clippy doc check-macos check-windows check-msrv record-api
+.PHONY: lint-tools lint-lua lint-shell deny clippy doc check-macos check-windows check-msrv

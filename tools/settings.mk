@@ -38,7 +38,7 @@ endif
 # packages, but makes cargo include their dev-dependencies when it resolves features.
 CARGO_BUILD = $(HUGE_PAGES) $(CARGO) build $(CARGO_FLAGS) --benches $(addprefix --package ,redlockd redlockd-bench redlockd-micro)
 # The features of `make run` and `make test`, which share one unoptimized build without mimalloc.
-QUICK_FEATURES := --no-default-features --features redlockd/server
+QUICK_FEATURES := --no-default-features
 
 # The load tests and long checks need an optimized build.
 OPT_LEVEL ?= 1

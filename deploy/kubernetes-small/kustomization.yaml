@@ -24,4 +24,4 @@ patches:
     patch: |
       - {op: remove, path: /spec/ports/0/appProtocol}
 images:
-  - {name: registry.example/redlockd, newTag: 0.1.9}
+  - {name: registry.example/redlockd, newTag: 0.2.0}

@@ -32,7 +32,7 @@ pub enum TraceSpan<'a> {
         outcome: RequestOutcome,
     },
     /// The time spent in the wait queue.
-    Line,
+    WaitQueue,
     /// One round of voting, which lasts until a quorum grants the lock or the attempt fails.
     Votes {
         /// The sequence number of this round of voting within the request.
@@ -56,14 +56,6 @@ pub enum TraceSpan<'a> {
     },
     /// The wait for the fencing token, after the quorum was reached.
     Token,
-}
-
-impl TraceSpan<'_> {
-    /// An internal alias for `Line`, the span for time spent in the wait queue. `Line` is public
-    /// API and cannot be renamed.
-    #[doc(hidden)]
-    #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
-    pub const WaitQueue: Self = Self::Line;
 }
 
 /// A request's tracing handle, which holds a span recorder if the request is traced.

@@ -1,5 +1,5 @@
 apiVersion: v2
 name: redlockd
 description: redlockd proxies in front of an existing Redis
-version: 0.1.9
-appVersion: 0.1.9
+version: 0.2.0
+appVersion: 0.2.0

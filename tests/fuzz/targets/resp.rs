@@ -5,8 +5,10 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
-use redlockd_cluster::node::lua_scripts::{LuaScriptOperation, RespValue};
-use redlockd_cluster::node::{Op, ReleaseNotification, resp, script_replies};
+use redlockd_cluster::node::wire::resp::{self, RespValue};
+use redlockd_cluster::node::wire::script_args::ScriptStep;
+use redlockd_cluster::node::wire::script_replies;
+use redlockd_cluster::node::{Operation, ReleaseNotification};
 use redlockd_engine::fencing::token_range;
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::voting::reply::Reply;
@@ -30,21 +32,28 @@ const SEEDS: [&str; 15] = [
 ];
 
 /// One operation for each way in which a reply is decoded. The first two are releases.
-static OPERATIONS: LazyLock<Vec<Op>> = LazyLock::new(|| {
+static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
     let (key, value, ttl) = (|| "lock:a".into(), || LockValue::new(7, None, None), Ttl::LONGEST);
     let wake = || ReleaseNotification { sender: "proxy".into() };
     vec![
-        Op::Release { key: key(), value: value(), wake: None },
-        Op::Release { key: key(), value: value(), wake: Some(wake()) },
-        Op::Acquire { key: key(), value: value(), ttl, bucket: None },
-        Op::Acquire { key: key(), value: value(), ttl, bucket: Some(1) },
-        Op::HandOver { key: key(), old: value(), new: value(), ttl, bucket: None, wake: wake() },
-        Op::Check { key: key(), value: value() },
-        Op::Tokens { key: key(), count: 1 },
-        Op::TellCounters { key: key(), from: "0".into() },
-        Op::Slots { key: key(), slots: 3, request: "".into() },
-        Op::ReadNotes { key: key(), keys: "".into() },
-        Op::Scan { key: key(), from: "0".into(), all: false },
+        Operation::Release { key: key(), value: value(), wake: None },
+        Operation::Release { key: key(), value: value(), wake: Some(wake()) },
+        Operation::Acquire { key: key(), value: value(), ttl, bucket: None },
+        Operation::Acquire { key: key(), value: value(), ttl, bucket: Some(1) },
+        Operation::HandOver {
+            key: key(),
+            old: value(),
+            new: value(),
+            ttl,
+            bucket: None,
+            wake: wake(),
+        },
+        Operation::Check { key: key(), value: value() },
+        Operation::Tokens { key: key(), count: 1 },
+        Operation::ReadCounters { key: key(), from: "0".into() },
+        Operation::Slots { key: key(), slots: 3, request: "".into() },
+        Operation::ReadNotes { key: key(), keys: "".into() },
+        Operation::Scan { key: key(), from: "0".into(), all: false },
     ]
 });
 
@@ -92,13 +101,13 @@ fn encode(value: &RespValue, out: &mut Vec<u8>) {
 }
 
 fn check_script_decoders(value: &RespValue) {
-    let batch: Vec<_> = OPERATIONS.iter().map(LuaScriptOperation::Run).collect();
+    let batch: Vec<_> = OPERATIONS.iter().map(ScriptStep::Run).collect();
 
     // Decode the value as the reply to each operation, after a valid batch header.
     let header = ["1700000000", "42", "", ""].map(|text| RespValue::Bytes(text.as_bytes().into()));
     let entries = header.into_iter().chain(batch.iter().map(|_| value.clone())).collect();
-    let decoded =
-        script_replies::decode(&batch, entries).expect("a malformed entry must not fail its batch");
+    let decoded = script_replies::decode_batch(&batch, entries)
+        .expect("a malformed entry must not fail its batch");
     assert_eq!(decoded.replies.len(), batch.len());
     for reply in decoded.replies {
         if let Reply::Tokens { last, .. } = reply {
@@ -108,11 +117,11 @@ fn check_script_decoders(value: &RespValue) {
 
     // Decode the value as a whole batch, including the header.
     if let RespValue::List(entries) = value {
-        drop(script_replies::decode(&batch[..2], entries.clone()));
+        drop(script_replies::decode_batch(&batch[..2], entries.clone()));
     }
 
     if let Ok(replies) =
-        script_replies::decode_free(&[&OPERATIONS[0], &OPERATIONS[1]], value.clone())
+        script_replies::decode_fast_release(&[&OPERATIONS[0], &OPERATIONS[1]], value.clone())
     {
         assert_eq!(replies.len(), 2);
     }

@@ -122,7 +122,7 @@ async fn list_ignores_a_node_that_stops_responding_mid_scan() {
     let no_quorum = world.list(&spec).await.unwrap_err();
     assert_eq!(ms_since(start), 3_500);
     assert_eq!(no_quorum.needed, 2);
-    let said: Vec<&str> = no_quorum.nodes.iter().map(|word| word.said.as_str()).collect();
+    let said: Vec<&str> = no_quorum.nodes.iter().map(|word| word.message.as_str()).collect();
     assert_eq!(said[0], "the lock scan of this node has not finished");
     assert!(said[1].contains("timeout") && said[2].contains("timeout"), "{said:?}");
 }

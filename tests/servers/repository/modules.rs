@@ -87,7 +87,7 @@ fn modules_use_only_their_allowed_dependencies() {
         for file in sources(&directory) {
             let top = file.strip_prefix(&directory).unwrap().iter().next().unwrap();
             let module = top.to_str().unwrap().trim_end_matches(".rs");
-            if ["lib", "main", "compat"].contains(&module) {
+            if ["lib", "main"].contains(&module) {
                 continue;
             }
 
@@ -95,9 +95,7 @@ fn modules_use_only_their_allowed_dependencies() {
                 .iter()
                 .find(|(name, _)| *name == module)
                 .unwrap_or_else(|| panic!("no rule for {module}"));
-            let code = code(&file)
-                .replace("pub use crate::compat::", "")
-                .replace("crate::compat::log_targets", "");
+            let code = code(&file);
             for used in imported_names(&code, "crate::").into_iter().filter(|used| *used != module)
             {
                 assert!(allowed.contains(&used), "{} uses crate::{used}", file.display());
@@ -176,12 +174,7 @@ fn siblings(directory: &Path, all: &[PathBuf]) -> Vec<(String, Vec<String>)> {
 fn sibling_modules_have_no_import_cycle() {
     let all = [library(), sources(&root().join("bench/src"))].concat();
     let mut rounds = 0;
-    // The test above covers the top level of these crates, whose aliases form cycles with `compat`.
-    let with_aliases = ["src/lib.rs", "crates/api/src/lib.rs", "crates/cluster/src/lib.rs"]
-        .map(|file| root().join(file));
-    let is_parent = |file: &&PathBuf| {
-        file.ends_with("mod.rs") || (file.ends_with("lib.rs") && !with_aliases.contains(file))
-    };
+    let is_parent = |file: &&PathBuf| file.ends_with("mod.rs") || file.ends_with("lib.rs");
 
     for directory in all.iter().filter(is_parent).map(|file| file.parent().unwrap()) {
         let mut remaining = siblings(directory, &all);

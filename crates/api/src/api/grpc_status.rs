@@ -79,7 +79,7 @@ fn to_status(failure: &ApiError, limits: DiagnosticLimits) -> Status {
         ApiErrorDetail::Nodes(reason, diagnostics) => {
             let fields = diagnostics
                 .iter()
-                .map(|it| (it.node.to_string(), shorten(it.message(), limits.details)));
+                .map(|it| (it.node.to_string(), shorten(it.message.as_str(), limits.details)));
             details.set_error_info(*reason, DOMAIN, fields.collect::<HashMap<_, _>>());
         }
     }

@@ -6,7 +6,9 @@ use redlockd_cluster::coordinator::NodeDiagnostic;
 /// Appends one line per distinct reason to `text`, with its nodes and at most `longest` characters
 /// of the reason.
 pub(super) fn append_lines(text: &mut String, diagnostics: &[NodeDiagnostic], longest: usize) {
-    for shared in shared_reasons::group(diagnostics.iter().map(|it| (&it.node, it.message()))) {
+    for shared in
+        shared_reasons::group(diagnostics.iter().map(|it| (&it.node, it.message.as_str())))
+    {
         text.push_str(&format!("\n  {}: {}", shared.nodes, shorten(&shared.reason, longest)));
     }
 }

@@ -73,5 +73,6 @@ pub(super) fn log_request(operation: &'static str, name: &str, owner: Option<&st
 
 /// Lists the nodes of a quorum error with their replies.
 pub(super) fn describe_nodes(error: &NoQuorum) -> String {
-    shared_reasons::lines(error.nodes.iter().map(|node| (&node.node, node.message()))).join(" | ")
+    shared_reasons::lines(error.nodes.iter().map(|node| (&node.node, node.message.as_str())))
+        .join(" | ")
 }

@@ -45,6 +45,12 @@ impl ServerCause {
 }
 
 impl ServerStatusSnapshot {
+    /// Returns whether the server is unusable because it refuses the credentials.
+    pub(crate) fn is_login_refused(&self) -> bool {
+        let (_, why) = self.condition();
+        ConnectionFailure::decode(&why).is_login_refused
+    }
+
     /// Returns the server's health and the reason for it. The reason is empty if the server is up.
     pub fn condition(&self) -> (ServerHealth, String) {
         self.condition_with(VoteStatus::describe)

@@ -112,10 +112,10 @@ pub(super) async fn acquire(
     if let Err(why) = &token
         && spec.token_required
     {
-        return Err(AcquireError::NoToken(NodeDiagnostic::new(
-            "fencing counter".into(),
-            why.to_string(),
-        )));
+        return Err(AcquireError::NoToken(NodeDiagnostic {
+            node: "fencing counter".into(),
+            message: why.to_string(),
+        }));
     }
 
     match lease.answer() {

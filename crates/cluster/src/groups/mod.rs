@@ -363,11 +363,11 @@ fn unknown_group_error(group: &str) -> NoQuorum {
 
 /// Returns a `NoQuorum` error that is caused by `group` as a whole.
 fn group_error(group: &str, message: String) -> NoQuorum {
-    let diagnostic = NodeDiagnostic::new(format!("group {group}").into(), message);
+    let diagnostic = NodeDiagnostic { node: format!("group {group}").into(), message };
     NoQuorum { needed: 0, nodes: vec![diagnostic] }
 }
 
 /// Returns a `NoQuorum` error that is caused by routing and not by any node.
 fn routing_error(message: String) -> NoQuorum {
-    NoQuorum { needed: 0, nodes: vec![NodeDiagnostic::new("groups".into(), message)] }
+    NoQuorum { needed: 0, nodes: vec![NodeDiagnostic { node: "groups".into(), message }] }
 }

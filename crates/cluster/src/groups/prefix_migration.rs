@@ -328,7 +328,7 @@ fn group_unavailable(group: &NodeGroup) -> NoQuorum {
         let (health, problem) = node.condition();
         let message =
             if health == ServerHealth::Up { "the node is up".to_owned() } else { problem };
-        nodes.push(NodeDiagnostic::new(node.address, message));
+        nodes.push(NodeDiagnostic { node: node.address, message });
     }
     NoQuorum { needed: nodes.len(), nodes }
 }

@@ -75,16 +75,10 @@ label_enum!(
 
 label_enum!(
     /// The reason why the first client waiting for a lock was woken to try again.
-    WakeCause { Released => "released", Told => "told", Listening => "listening", Timer => "timer" }
+    WakeCause {
+        Released => "released", RemoteRelease => "told", Listening => "listening", Timer => "timer"
+    }
 );
-
-impl WakeCause {
-    /// The waiter was woken by a release at another proxy.
-    ///
-    /// This is a clearer name for `Told`, which is public API and cannot be renamed.
-    #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
-    pub(crate) const RemoteRelease: Self = Self::Told;
-}
 
 label_enum!(
     /// The result of a lease renewal.

@@ -21,7 +21,8 @@ const KUBERNETES: &str = "redis.production.svc.cluster.local";
 const LONG_DOMAIN: &str = "redis-headless.production-europe-west.svc.cluster.local";
 
 fn status_of(nodes: usize, domain: &str, message: impl Fn(usize) -> String) -> Status {
-    let diagnostic = |n| NodeDiagnostic::new(format!("redis-{n}.{domain}:6379").into(), message(n));
+    let diagnostic =
+        |n| NodeDiagnostic { node: format!("redis-{n}.{domain}:6379").into(), message: message(n) };
     let error = NoQuorum { needed: nodes / 2 + 1, nodes: (0..nodes).map(diagnostic).collect() };
     ApiError::from(error).into()
 }

@@ -124,7 +124,7 @@ fn describe_failure(failure: &AcquireError) -> String {
         }
         AcquireError::NoQuorum(_) => "too few nodes voted to reach a quorum".to_owned(),
         AcquireError::NoToken(counter) => {
-            format!("no fencing token from {}: {}", counter.node, counter.message())
+            format!("no fencing token from {}: {}", counter.node, counter.message)
         }
         AcquireError::TooLate { elapsed, ttl } => {
             let elapsed = format_duration(*elapsed);

@@ -179,6 +179,6 @@ impl Coordinator {
 fn counter_error(why: impl ToString) -> NoQuorum {
     NoQuorum {
         needed: 1,
-        nodes: vec![NodeDiagnostic::new("fencing counter".into(), why.to_string())],
+        nodes: vec![NodeDiagnostic { node: "fencing counter".into(), message: why.to_string() }],
     }
 }

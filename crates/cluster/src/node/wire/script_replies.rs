@@ -12,7 +12,7 @@ use crate::node::{BatchReplies, NodeTimestamp, Operation};
 
 /// Decodes the reply of the Lua script that runs a batch of operations into one reply per
 /// operation. Fails if the reply is malformed.
-pub(crate) fn decode_batch(
+pub fn decode_batch(
     asked: &[ScriptStep<'_>],
     reply: Vec<RespValue>,
 ) -> Result<BatchReplies, Arc<str>> {
@@ -59,7 +59,7 @@ pub fn time(words: &mut impl Iterator<Item = RespValue>) -> Option<NodeTimestamp
 }
 
 /// Decodes the reply of `fast_release.lua` into one reply per release.
-pub(crate) fn decode_fast_release(
+pub fn decode_fast_release(
     releases: &[&Operation],
     reply: RespValue,
 ) -> Result<Vec<Reply>, Arc<str>> {

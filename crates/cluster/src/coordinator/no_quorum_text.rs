@@ -8,7 +8,7 @@ const SPLIT_VOTE: &str = "split vote: ";
 impl NoQuorum {
     pub(crate) fn into_split_vote(mut self) -> Self {
         for node in &mut self.nodes {
-            node.said.insert_str(0, SPLIT_VOTE);
+            node.message.insert_str(0, SPLIT_VOTE);
         }
         self
     }
@@ -26,7 +26,7 @@ impl NoQuorum {
     /// Returns the limit in the error that `lua/holds.lua` raises for a full index.
     fn hold_limit(&self) -> Option<u64> {
         self.nodes.iter().find_map(|node| {
-            let error = node.said.strip_prefix("error from the server: ")?;
+            let error = node.message.strip_prefix("error from the server: ")?;
             let (_, rest) = error.split_once("the maximum of ")?;
             let (limit, _) = rest.split_once(" long holds")?;
             limit.parse().ok()
@@ -36,6 +36,6 @@ impl NoQuorum {
     /// Returns whether the cause is [`NoQuorumCause::SplitVote`].
     #[doc(hidden)]
     pub fn is_split_vote(&self) -> bool {
-        self.nodes.first().is_some_and(|node| node.said.starts_with(SPLIT_VOTE))
+        self.nodes.first().is_some_and(|node| node.message.starts_with(SPLIT_VOTE))
     }
 }

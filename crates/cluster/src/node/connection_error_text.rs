@@ -1,13 +1,12 @@
-//! Converts between [`OpenError`] and the released [`ConnectionError`].
+//! Converts between [`OpenError`] and [`ConnectionError`].
 //!
-//! `ConnectionError` and `Reachability` carry only text, and cannot gain variants or fields. After
-//! an error has passed through a released trait, its [`ConnectionFailure`] is decoded again.
+//! `ConnectionError` and `Reachability` carry only text, so the [`ConnectionFailure`] is decoded
+//! from it.
 
 use std::sync::Arc;
 
 use redlock_types::dns;
 
-use crate::coordinator::ServerStatusSnapshot;
 use crate::node::connect::open_error::PRIMARY;
 use crate::node::{
     ConnectionError, ConnectionFailure, ConnectionStep, DiscoveredPrimary, OpenError,
@@ -85,13 +84,5 @@ impl From<ConnectionError> for OpenError {
         let failure = error.failure();
         let (ConnectionError::Server(message) | ConnectionError::Closed(message)) = error;
         Self { failure, message }
-    }
-}
-
-impl ServerStatusSnapshot {
-    /// Returns whether the server is unusable because it refuses the credentials.
-    pub(crate) fn is_login_refused(&self) -> bool {
-        let (_, why) = self.condition();
-        ConnectionFailure::decode(&why).is_login_refused
     }
 }
