@@ -3,8 +3,8 @@
 //! Platforms set these variables for all their programs, so an invalid value is ignored with a
 //! warning and never prevents startup.
 
+use super::keys::settings::{OTLP_ENDPOINT, SAMPLE_RATIO};
 use super::layers::{Layers, Origin};
-use super::settings::{OTLP_ENDPOINT, SAMPLE_RATIO};
 use super::trace_export::{check_endpoint, ratio};
 
 const SAMPLER: &str = "OTEL_TRACES_SAMPLER";

@@ -1,6 +1,6 @@
 //! Selects the settings that a running proxy can reload: the Redis addresses and the log level.
 
-use super::{Config, Fencing, KEYS, Layers, Nodes};
+use super::{Fencing, KEYS, Layers, Nodes, ProxyConfig};
 
 /// The error for a reload that would switch a node group to the other kind of fencing counter.
 #[derive(Debug, thiserror::Error)]
@@ -10,7 +10,7 @@ use super::{Config, Fencing, KEYS, Layers, Nodes};
 )]
 pub(crate) struct CounterKindChanged;
 
-impl Config {
+impl ProxyConfig {
     /// Returns this configuration with the Redis addresses of `file`. Ignores node groups that only
     /// one of the two has.
     pub(crate) fn with_addresses_of(&self, file: &Self) -> Result<Self, CounterKindChanged> {

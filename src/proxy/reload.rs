@@ -10,7 +10,7 @@ use redlockd_engine::membership::preflight::PLAINTEXT_TOKENS;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::config::Config;
+use crate::config::ProxyConfig;
 use redlockd_api::access::AccessPolicy;
 use redlockd_api::access::authorization::AccessRules;
 use redlockd_api::access::file::AccessFile;
@@ -22,7 +22,10 @@ use redlockd_api::telemetry::audit::{AuditFields, AuditLog};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Opens the access file and the audit log named in the configuration.
-pub fn load_rules(config: &Config, coordinator: &NodeGroupRouter) -> Result<AccessRules, String> {
+pub fn load_rules(
+    config: &ProxyConfig,
+    coordinator: &NodeGroupRouter,
+) -> Result<AccessRules, String> {
     let audit = config.audit.file.as_deref().map(|path| {
         let env = coordinator.env().clone();
         let metrics = coordinator.metrics().clone();
@@ -34,7 +37,7 @@ pub fn load_rules(config: &Config, coordinator: &NodeGroupRouter) -> Result<Acce
 
 /// Fails if clients would send bearer tokens in plaintext to a non-loopback port, unless
 /// `allow_unsafe` permits that.
-pub fn check_token_transport(config: &Config, access: &AccessPolicy) -> Result<(), String> {
+pub fn check_token_transport(config: &ProxyConfig, access: &AccessPolicy) -> Result<(), String> {
     let is_plain = config.faces.tls.is_none() || config.faces.plaintext;
     let for_metrics = config.access.protect_metrics && !config.faces.metrics_tls;
     let ports = [(config.listen, is_plain), (config.metrics_listen, for_metrics)];
@@ -55,7 +58,7 @@ pub fn check_token_transport(config: &Config, access: &AccessPolicy) -> Result<(
 }
 
 fn access(
-    config: &Config,
+    config: &ProxyConfig,
     coordinator: &NodeGroupRouter,
 ) -> Result<Option<Arc<AccessFile>>, String> {
     let Some(path) = &config.access.file else { return Ok(None) };

@@ -10,7 +10,7 @@ use redlockd_engine::recovery::foreign_value::is_foreign;
 use redlockd_engine::voting::reply::Reply;
 
 use super::commands::call;
-use crate::config::Config;
+use crate::config::ProxyConfig;
 
 /// The most scan steps per server. Each examines up to 1,000 keys.
 const MAX_STEPS: usize = 20;
@@ -19,13 +19,13 @@ const MAX_STEPS: usize = 20;
 const SCAN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Counts the foreign keys in a sample of the server's keys. An error only ends the scan.
-pub(super) async fn count(connection: &dyn Connection, config: &Config) -> usize {
+pub(super) async fn count(connection: &dyn Connection, config: &ProxyConfig) -> usize {
     let mut found = BTreeSet::new();
     let _ = tokio::time::timeout(SCAN_TIMEOUT, scan(connection, config, &mut found)).await;
     found.len()
 }
 
-async fn scan(connection: &dyn Connection, config: &Config, found: &mut BTreeSet<Key>) {
+async fn scan(connection: &dyn Connection, config: &ProxyConfig, found: &mut BTreeSet<Key>) {
     let prefix = &*config.nodes.key_prefix;
     let max_ttl = config.limits.ttl.longest.as_duration();
     let mut from = Arc::from("0");
@@ -50,7 +50,7 @@ async fn scan(connection: &dyn Connection, config: &Config, found: &mut BTreeSet
 }
 
 /// Returns the warning about `count` foreign keys. It omits their names, which can be secrets.
-pub(super) fn finding(node: &Arc<str>, count: usize, config: &Config) -> PreflightFinding {
+pub(super) fn finding(node: &Arc<str>, count: usize, config: &ProxyConfig) -> PreflightFinding {
     let prefix = &config.nodes.key_prefix;
     PreflightFinding {
         name: "foreign-keys",

@@ -14,7 +14,6 @@ use redlockd_engine::nodes::node_identity::IdentityError;
 use super::STARTING_OVER;
 use super::inspection::ObservedServerState;
 use crate::config::ProxyConfig;
-use crate::config::settings::{CLUSTER_ID, ON_DATA_LOSS};
 
 /// The time at which the replies are evaluated. The wait for unreachable nodes is over by then.
 const NOW: Duration = Duration::from_secs(60);
@@ -39,7 +38,7 @@ impl StoredMembership {
     pub(super) fn of(config: &ProxyConfig, observed: &[Option<&ObservedServerState>]) -> Self {
         let mut view = MembershipView::new(config.cluster(), config.nodes.quorum, 0);
         view.set_start_options(config.start_options());
-        view.configure_identity(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS));
+        view.configure_identity(config.nodes.cluster_id, config.nodes.on_data_loss);
 
         let mut refusals = vec![None; observed.len()];
         // The first pass only collects the identities.

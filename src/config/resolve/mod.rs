@@ -1,4 +1,4 @@
-//! Validates raw configuration values and converts them to a typed `Config`.
+//! Validates raw configuration values and converts them to a typed `ProxyConfig`.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::keys::parse::{self, InvalidValue};
 use super::keys::{Key, Setting, settings};
 use super::layers::{ConfigError, Layers, Origin};
 use super::{
-    AccessRules, AuditRules, Config, FrontEndConfig, Limits, Log, ServerTlsFiles, Tracing,
+    AccessRules, AuditRules, FrontEndConfig, Limits, Log, ProxyConfig, ServerTlsFiles, Tracing,
     WaitQueueLimits,
 };
 
@@ -17,7 +17,7 @@ mod servers;
 
 impl Layers {
     /// Validates the values and returns the typed configuration, or all errors found.
-    pub fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
+    pub fn resolve(&self) -> Result<ProxyConfig, Vec<ConfigError>> {
         if self.file_unreadable {
             return Err(self.errors.clone());
         }
@@ -47,7 +47,7 @@ pub(super) struct ConfigValidator<'a> {
 }
 
 impl ConfigValidator<'_> {
-    fn config(&mut self) -> Option<Config> {
+    fn config(&mut self) -> Option<ProxyConfig> {
         let listen = self.read(&settings::LISTEN);
         let metrics_listen = self.read(&settings::METRICS_LISTEN);
         let faces = self.front_ends();
@@ -61,14 +61,13 @@ impl ConfigValidator<'_> {
 
         let nodes = self.nodes();
         let fencing = self.fencing();
-        self.check_settings_without_field();
 
         let limits = self.limits();
         let tracing = self.tracing();
         let log = self.log();
         let groups = self.groups(nodes.as_ref());
 
-        Some(Config {
+        Some(ProxyConfig {
             group: Arc::default(),
             groups: groups?,
             listen: listen?,
@@ -85,16 +84,8 @@ impl ConfigValidator<'_> {
             limits: limits?,
             tracing: tracing?,
             log: log?,
+            is_bootstrap_command: false,
         })
-    }
-
-    /// Validates the settings that only `ProxyConfig::get` returns. The released [`Config`] cannot
-    /// gain fields for them.
-    pub(super) fn check_settings_without_field(&mut self) {
-        self.read(&settings::FAILOVER_MARGIN);
-        self.read(&settings::ON_DATA_LOSS);
-        self.read(&settings::CLUSTER_ID);
-        self.read(&settings::MAX_HOLD);
     }
 
     fn front_ends(&mut self) -> Option<FrontEndConfig> {
@@ -165,6 +156,7 @@ impl ConfigValidator<'_> {
     fn limits(&mut self) -> Option<Limits> {
         let max_ttl = self.read(&settings::MAX_TTL);
         let default_ttl = self.default_ttl(max_ttl.unwrap_or(Ttl::LONGEST));
+        let max_hold = self.read(&settings::MAX_HOLD);
         let max_inflight = self.read(&settings::MAX_INFLIGHT);
         let per_name = self.read(&settings::MAX_WAITERS_PER_NAME);
         let in_all = self.read(&settings::MAX_WAITERS);
@@ -173,6 +165,7 @@ impl ConfigValidator<'_> {
 
         Some(Limits {
             ttl,
+            max_hold: max_hold?,
             max_inflight: max_inflight?,
             waiters: WaitQueueLimits { per_name: per_name?, in_all: in_all? },
             // The cast is lossless: the value is at most 10,000.

@@ -91,6 +91,6 @@ fn a_sentinel_group_needs_its_own_margin_to_be_long_enough() {
         assert!(errors[0].0.starts_with("groups.eu") && errors[0].0.contains(cause), "{errors:?}");
     }
     let groups = resolve("0s", "10s").unwrap().each_group();
-    let margins = groups.iter().map(|group| group.get(settings::FAILOVER_MARGIN).as_secs());
+    let margins = groups.iter().map(|group| group.nodes.failover_margin.as_secs());
     assert_eq!(Vec::from_iter(margins), [0, 10]);
 }
