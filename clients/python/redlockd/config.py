@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import ipaddress
 import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -96,26 +97,34 @@ def from_environment(variables: Mapping[str, str]) -> tuple[list[Address], Crede
     files = {
         name: variables.get(f"REDLOCKD_{name.upper()}", "").strip() or None for name in Credentials.__dataclass_fields__
     }
-    return parse(variables.get("REDLOCKD_SERVER", "").strip() or DEFAULT_SERVER), Credentials(**files)
+    credentials = Credentials(**files)
+    return parse(variables.get("REDLOCKD_SERVER", "").strip() or DEFAULT_SERVER, credentials), credentials
 
 
-def parse(servers: str | Sequence[str]) -> list[Address]:
-    """Parses one address, a comma-separated string of addresses, or a list of addresses."""
-    texts = servers.split(",") if isinstance(servers, str) else servers
-    addresses = [_parse_address(text.strip("\ufeff \t\r\n")) for text in texts if text.strip("\ufeff \t\r\n")]
+def parse(servers: str | Sequence[str], credentials: Credentials | None = None) -> list[Address]:
+    """Parses one address, a comma-separated string of addresses, or a list of addresses.
+
+    `credentials` decide about an address without a scheme. With a CA file or a client certificate,
+    it means `https`. With only a token, it must be a loopback address.
+    """
+    entries = servers.split(",") if isinstance(servers, str) else servers
+    texts = (entry.strip("\ufeff \t\r\n") for entry in entries)
+    addresses = [_parse_address(text, credentials or Credentials()) for text in texts if text]
     if not addresses:
         raise Invalid("no proxy address was given")
     return addresses
 
 
-def _parse_address(text: str) -> Address:
+def _parse_address(text: str, credentials: Credentials) -> Address:
     if text.startswith("unix:"):
         path = text[5:]
         path = path[2:] if path.startswith("//") else path
         if not path.startswith("/"):
             raise Invalid(f"{sanitize(text)}: the socket path must be absolute")
         return Address(f"unix:{path}", socket=path)
-    url = text if "://" in text else f"http://{text}"
+    is_bare = "://" not in text
+    default_scheme = "https" if credentials.ca_file or credentials.cert_file else "http"
+    url = f"{default_scheme}://{text}" if is_bare else text
     if "@" in url:
         # Do not quote the address, because it may contain a password.
         raise Invalid("a proxy address must not contain a user name or password")
@@ -135,4 +144,18 @@ def _parse_address(text: str) -> Address:
     ):
         raise Invalid(message)
     is_encrypted = parts.scheme == "https"
+    if is_bare and not is_encrypted and credentials.token_file and not _is_loopback(host):
+        shown = sanitize(text)
+        raise Invalid(
+            f"{shown}: with a token, the address needs a scheme; "
+            f"write https://{shown}, or http://{shown} to send the token unencrypted"
+        )
     return Address(url.rstrip("/"), host, port or (443 if is_encrypted else 80), is_encrypted)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError as error:
+        reraise_interrupt(error)
+        return False

@@ -116,8 +116,27 @@ class Addresses(unittest.TestCase):
             redlockd.Client("http://user:password@a")
         self.assertNotIn("password@", str(raised.exception))
 
+    def test_bare_address_means_https_with_a_tls_file(self):
+        for files in ({"CA": "ca"}, {"CA": "ca", "TOKEN": "t"}, {"CERT": "cert", "KEY": "key"}):
+            variables = {f"REDLOCKD_{name}_FILE": file for name, file in files.items()}
+            addresses, _ = config.from_environment({**variables, "REDLOCKD_SERVER": "a:1,localhost,http://b,unix:/c"})
+            self.assertEqual(
+                [(address.port, address.is_encrypted) for address in addresses],
+                [(1, True), (443, True), (80, False), (0, False)],
+            )
+        addresses, _ = redlockd.Client("a:1", ca_file="ca")._settings()
+        self.assertEqual(addresses[0].url, "https://a:1")
+
+    def test_bare_address_with_only_a_token_must_be_loopback(self):
+        for text in ("LOCALHOST:1", "127.0.0.2:1", "[::1]:1", "http://a:1", "unix:/a"):
+            [address] = config.parse(text, config.Credentials(token_file="t"))
+            self.assertFalse(address.is_encrypted)
+        for text in ("a:1", "192.0.2.1:1", "localhost.invalid:1", "127.0.0.1.invalid:1"):
+            with self.assertRaisesRegex(redlockd.Invalid, f"write https://{text}, or http://{text}"):
+                redlockd.Client(["localhost:1", text], token_file="t")
+
     def test_settings_are_read_from_the_environment(self):
-        variables = {"REDLOCKD_SERVER": " a,https://b ", "REDLOCKD_TOKEN_FILE": "t", "REDLOCKD_CA_FILE": ""}
+        variables = {"REDLOCKD_SERVER": " http://a,https://b ", "REDLOCKD_TOKEN_FILE": "t", "REDLOCKD_CA_FILE": ""}
         addresses, credentials = config.from_environment(variables)
         self.assertEqual([address.host for address in addresses], ["a", "b"])
         self.assertEqual((credentials.token_file, credentials.ca_file), ("t", None))
