@@ -20,6 +20,10 @@ class Mock:
         self.calls = []
         #: The `connect-timeout-ms` header of each call, or 0.
         self.time_limits = []
+        #: The `redlock-cluster` header of each response, if any. A request for other IDs is refused.
+        self.cluster_ids = ""
+        #: The `redlock-if-cluster` header of each request, or "". `calls` omits refused requests.
+        self.conditions = []
         self._open = []
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
@@ -71,6 +75,11 @@ class Mock:
                     call = line.split()[1].decode().rsplit("/", 1)[1]
                     fields = dict(field.split(b": ", 1) for field in iter(stream.readline, b"\r\n"))
                     message = json.loads(stream.read(int(fields[b"content-length"])))
+                    condition = fields.get(b"redlock-if-cluster", b"").decode().strip()
+                    self.conditions.append(condition)
+                    if condition and set(condition.split(",")).isdisjoint(self.cluster_ids.split(",")):
+                        connection.sendall(self._encode(503, {"code": "unavailable"}, "redlock-other-cluster: 1\r\n"))
+                        continue
                     self.time_limits.append(int(fields.get(b"connect-timeout-ms", 0)))
                     self.calls.append((call, message, time.monotonic()))
                     response = self.handler(call, message)
@@ -83,15 +92,14 @@ class Mock:
         except OSError:
             pass
 
-    def _encode(self, status, body):
+    def _encode(self, status, body, headers=""):
         if isinstance(body, bytes) and body.startswith(b"HTTP/"):
             return body
         text = body if isinstance(body, bytes) else json.dumps(body).encode()
-        return (
-            b"HTTP/1.1 %d X\r\ncontent-type: %s\r\ncontent-length: %d\r\n\r\n"
-            % (status, self._content_type.encode(), len(text))
-            + text
-        )
+        if self.cluster_ids:
+            headers += f"redlock-cluster: {self.cluster_ids}\r\n"
+        headers += f"content-type: {self._content_type}\r\ncontent-length: {len(text)}\r\n"
+        return f"HTTP/1.1 {status} X\r\n{headers}\r\n".encode() + text
 
 
 def granted(validity=MIN_VALIDITY, **more):
