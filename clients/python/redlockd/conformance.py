@@ -226,6 +226,10 @@ class ConformanceDriver:
         """Reports the owner of a lock."""
         self._emit(command, "leader", owner=await self._client_for(command).leader(command["name"]))
 
+    async def force_release(self, command: Command) -> None:
+        """Frees a lock by its name."""
+        self._emit(command, "forced", was_held=await self._client_for(command).force_release(command["name"]))
+
     async def lose(self, command: Command) -> None:
         """Makes the test double end the leases on a name."""
         self._service.lose(command["name"])

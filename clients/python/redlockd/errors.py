@@ -59,6 +59,8 @@ class Unavailable(Error):
 
     #: Whether a proxy may have run the request that failed.
     _is_in_doubt = False
+    #: Whether a proxy has responded with `unavailable`, as it does without a quorum.
+    _is_response = False
 
     def __init__(self, detail: str, retry_after: float | None = None) -> None:
         super().__init__(detail, retry_after)

@@ -28,8 +28,12 @@ class Entry:
     names: list[str]
     owner: str
     end: float = math.inf
-    #: The fencing token, or 0 if the entry is not a lease.
+    #: The public lease ID, which `LockTable.add` assigns. The hold that remains of a lease keeps it.
+    lease: str = ""
     token: int = 0
+    #: Whether the entry is the hold that remains of a lease.
+    is_released: bool = False
+    is_revoked: bool = False
     is_shared: bool = False
     is_downgraded: bool = False
     is_subtree: bool = False
@@ -53,8 +57,7 @@ class Entry:
             return True
         if not wanted.is_subtree:
             return False
-        is_released = self.hold_end > 0 and not self.token
-        is_below = not is_released and any(name in ancestors(own) for own in self.names)
+        is_below = not self.is_released and any(name in ancestors(own) for own in self.names)
         return is_below or (not self.is_shared and any(own in ancestors(name) for own in self.names))
 
 
@@ -83,7 +86,8 @@ class LockTable:
 
     def add(self, entry: Entry) -> str:
         """Stores an entry and returns its lock ID."""
-        lock_id = f"{LOCK_ID_PREFIX}{next(self._numbers)}"
+        number = next(self._numbers)
+        lock_id, entry.lease = f"{LOCK_ID_PREFIX}{number}", entry.lease or f"{number:016x}"
         self.entries[lock_id] = entry
         return lock_id
 
@@ -104,20 +108,29 @@ class LockTable:
         return max(holders, key=lambda entry: entry.end) if holders else None
 
     def get(self, request: Message) -> Message:
-        """Answers a Get request. The fencing token serves as the public lease ID."""
+        """Answers a Get request."""
         check_name(request["name"])
         entry = self.holder(request["name"])
-        return {"held": {"owner": entry.owner, "lease": str(entry.token)}} if entry else {"free": {}}
+        return {"held": {"owner": entry.owner, "lease": entry.lease}} if entry else {"free": {}}
 
     def revoke(self, request: Message) -> Message:
-        """Answers a Revoke request that has `now`."""
+        """Answers a Revoke request."""
         check_revoke(request)
-        ended = [lock_id for lock_id, entry in self.entries.items() if entry.occupies(request["name"])]
+        holders = {lock_id: entry for lock_id, entry in self.entries.items() if entry.occupies(request["name"])}
+        if not holders:
+            return {"free": {}}
         if "ifLease" in request:
-            ended = [lock_id for lock_id in ended if str(self.entries[lock_id].token) == request["ifLease"]]
-        for lock_id in ended:
-            self.remove(lock_id)
-        return {"deleted": {}} if ended else {"free": {}}
+            holders = {lock_id: entry for lock_id, entry in holders.items() if entry.lease == request["ifLease"]}
+            if not holders:
+                raise Invalid("the lock is held by another lease; nothing was done")
+
+        for lock_id, entry in holders.items():
+            entry.is_revoked = True
+            if request.get("now"):
+                self.remove(lock_id)
+        latest_first = sorted(holders.values(), key=lambda entry: -entry.end)
+        first, *others = ({"owner": entry.owner, "lease": entry.lease} for entry in latest_first)
+        return {"deleted" if request.get("now") else "ending": first, "others": others}
 
     def enqueue(self, request: Message) -> Waiter:
         """Validates an Acquire request and adds it to the wait queue."""
@@ -183,7 +196,7 @@ class LockTable:
     def check(self, request: Message) -> Message:
         """Answers a Check request."""
         entry = self._find_lease(request)
-        if entry is None:
+        if entry is None or entry.is_revoked:
             return {"notHeld": {}}
         validity = format_duration(max(entry.end - clock.now(), 0.0))
         return {"held": {"name": entry.names[0], "fencingToken": entry.token, "validity": validity}}
@@ -195,6 +208,8 @@ class LockTable:
         entry = self._find_lease(request)
         if entry is None:
             return {"lost": {}}
+        if entry.is_revoked:
+            return {"lost": {"revoked": True, "validity": format_duration(max(entry.end - clock.now(), 0.0))}}
         if request.get("downgrade"):
             if entry.is_subtree or (entry.is_shared and not entry.is_downgraded):
                 raise Invalid("cannot downgrade: the lock is already shared, or is a subtree lock")
@@ -208,9 +223,9 @@ class LockTable:
         if entry is None:
             return {"outcome": "RELEASE_OUTCOME_NOT_HELD"}
         self.remove(request["lockId"])
-        if "keepFor" in request:
+        if "keepFor" in request and not entry.is_revoked:
             end = clock.now() + parse_duration(request["keepFor"])
-            self.add(replace(entry, token=0, end=end, hold_end=end))
+            self.add(replace(entry, is_released=True, end=end, hold_end=end))
         return {"outcome": "RELEASE_OUTCOME_RELEASED"}
 
 

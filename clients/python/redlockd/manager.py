@@ -31,6 +31,9 @@ RETRY_TIMEOUT = 10.0
 # Seconds that suffice to pass over proxies that refuse connections.
 _FAILOVER_TIMEOUT = 0.1
 
+# A public lease ID that no lease has.
+_NO_LEASE = "0" * 16
+
 
 def call_timeout(deadline: float, now: float) -> float:
     """Returns a timeout with which a hung proxy leaves time to try the others before `deadline`."""
@@ -195,16 +198,49 @@ class LeaseManager:
         return held if isinstance(held, dict) else None
 
     async def force_release(self, name: str, reason: str) -> bool:
-        """Deletes whichever lease holds a lock, and returns whether there was one."""
+        """Deletes whichever leases hold a lock, and returns whether there was one.
 
-        async def attempt(proxy: Proxy) -> bool | Unavailable:
+        Any request can arrive late, so only one that names its lease may free the lock.
+        """
+        await self._delete_guards(name, reason)
+        leases = await self._revoke_holders(name, reason)
+        for lease in leases:
+            await self.delete_lease(name, lease, reason)
+        return bool(leases)
+
+    async def _delete_guards(self, name: str, reason: str) -> None:
+        """Deletes the guards of a long hold. Raises `NotAllowed` if the client may not free the lock."""
+        try:
+            await self._revoke_once({"name": name, "reason": reason, "now": True, "ifLease": _NO_LEASE})
+        except Invalid:
+            pass  # A lease holds the lock, or the next request reports the same invalid field.
+        except Unavailable as error:
+            # The guards may have hidden the holder, in which case the proxy reports no quorum.
+            if not error._is_response:
+                raise
+
+    async def _revoke_holders(self, name: str, reason: str) -> list[str]:
+        """Revokes the leases on a lock without freeing it, and returns their public IDs."""
+        proxy, response = await self._revoke_once({"name": name, "reason": reason})
+        if "free" in response:
+            return []
+        try:
+            return [str(holder["lease"]) for holder in (*response.get("others", ()), response["ending"])]
+        except FIELD_ERRORS as error:
+            reraise_interrupt(error)
+            raise proxy.invalid_response() from None
+
+    async def _revoke_once(self, message: Message) -> tuple[Proxy, Message]:
+        """Retries a Revoke request only while it cannot have run, because a copy could hit the next holder."""
+
+        async def attempt(proxy: Proxy) -> tuple[Proxy, Message] | Unavailable:
             try:
-                _, response = await proxy.call(REVOKE, {"name": name, "reason": reason, "now": True}, CALL_TIMEOUT)
+                _, response = await proxy.call(REVOKE, message, CALL_TIMEOUT)
             except Unavailable as error:
-                if error._is_in_doubt:  # A retry could delete the lease of the next holder.
+                if error._is_in_doubt:
                     return error
                 raise
-            return "deleted" in response
+            return proxy, response
 
         outcome = await self.retry(attempt, clock.now() + self.retry_timeout)
         if isinstance(outcome, Unavailable):

@@ -1,12 +1,14 @@
 """Client features. `Features` runs on a real cluster and on the test double, which must agree."""
 
 import asyncio
+import contextlib
 import contextvars
 import pickle
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest.mock import patch
 
 from cluster import Cluster
 from mock_case import BUSY, UNAVAILABLE, MockTestCase, override
@@ -55,6 +57,26 @@ class Features:
         self.client.try_lock(self.name, at_most_every=3_600, wait=20).release()
         self.assertIs(asyncio.run(force_release()), True)
         self.assertTrue(self.is_free(wait=20))
+
+    def test_force_release_frees_all_shared_holders(self):
+        for _ in range(3):
+            self.client.lock(self.name, ttl=60, shared=True).acquire()
+        self.assertIs(self.other.force_release(self.name), True)
+        self.assertTrue(self.is_free(wait=20))
+
+    def test_late_copies_of_a_force_release_do_not_free_the_next_holder(self):
+        engine = self.other._ensure_engine()
+        [proxy] = engine.manager.proxies
+        self.client.lock(self.name, ttl=60).acquire()
+        with patch.object(proxy, "call", wraps=proxy.call) as call:
+            self.other.force_release(self.name)
+
+        lock_id = self.client.lock(self.name, ttl=60, wait=20).acquire().detach()
+        for request in call.call_args_list:
+            with contextlib.suppress(redlockd.Invalid):
+                engine.run(proxy.call(*request.args))
+        self.assertFalse(self.is_free())
+        self.assertRaises(redlockd.Lost, self.client.attach, lock_id)  # The plain request has revoked it.
 
     def test_reentrant_lock_is_released_by_the_outermost_exit(self):
         lock = self.client.lock(self.name, reentrant=True)
@@ -249,10 +271,42 @@ class OnTheFakeService(Features, unittest.TestCase):
 
 
 class ForceRelease(MockTestCase):
-    def test_is_repeated_only_if_it_cannot_have_run(self):
-        proxy = self.start(override(revoke=[BUSY, UNAVAILABLE, (200, {"deleted": {}})]))
-        self.assertRaises(redlockd.Unavailable, self.client(proxy).force_release, "a")
-        self.assertEqual(len(proxy.messages("Revoke")), 2)
+    ZEROS = "0" * 16
+    OTHER_LEASE = 400, {"code": "failed_precondition"}
+    ENDING = 200, {"ending": {"lease": "a2"}, "others": [{"lease": "a1"}]}
+    DELETED = 200, {"deleted": {}}
+
+    def force_release(self, *responses):
+        """Returns the result or the error's class, and the `ifLease` of each request."""
+        proxy = self.start(override(revoke=list(responses)))
+        try:
+            result = self.client(proxy).force_release("a")
+        except redlockd.Error as error:
+            result = type(error)
+        requests = proxy.messages("Revoke")
+        self.assertEqual([each.get("now", False) for each in requests], ["ifLease" in each for each in requests])
+        return result, [each.get("ifLease") for each in requests]
+
+    def test_frees_each_revoked_lease_by_its_id(self):
+        for first in (self.OTHER_LEASE, UNAVAILABLE, (200, {"free": {}})):
+            outcome = self.force_release(first, self.ENDING, self.OTHER_LEASE, self.DELETED)
+            self.assertEqual(outcome, (True, [self.ZEROS, None, "a1", "a2"]))
+
+    def test_denial_revokes_nothing(self):
+        denied = 403, {"code": "permission_denied"}
+        self.assertEqual(self.force_release(denied, self.ENDING), (redlockd.NotAllowed, [self.ZEROS]))
+
+    def test_request_without_a_lease_is_repeated_only_if_it_cannot_have_run(self):
+        outcome = self.force_release(BUSY, UNAVAILABLE, BUSY, UNAVAILABLE, self.ENDING)
+        self.assertEqual(outcome, (redlockd.Unavailable, [self.ZEROS, self.ZEROS, None, None]))
+
+    def test_request_with_a_lease_is_repeated(self):
+        outcome = self.force_release(self.OTHER_LEASE, self.ENDING, UNAVAILABLE, self.DELETED)
+        self.assertEqual(outcome, (True, [self.ZEROS, None, "a1", "a1", "a2"]))
+
+    def test_invalid_response_frees_nothing(self):
+        outcome = self.force_release(self.OTHER_LEASE, (200, {"ending": {}}))
+        self.assertEqual(outcome, (redlockd.Unavailable, [self.ZEROS, None]))
 
 
 class RenewalHook(MockTestCase):

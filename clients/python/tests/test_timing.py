@@ -179,12 +179,13 @@ class Timing(TimingTestCase):
             self.assertIn("http://second: no quorum", str(error))
 
     def test_force_release_is_sent_once_if_it_may_have_run(self) -> None:
-        for reply in (HANG, NO_QUORUM, (0, None)):
+        # A proxy without a quorum has answered the first request, so the plain revocation follows.
+        for reply, requests in ((HANG, 1), (NO_QUORUM, 2), ((0, None), 1)):
             self.calls.clear()
             self.first["Revoke"] = self.second["Revoke"] = reply
             with self.assertRaises(Unavailable):
                 self.scheduler.finish(self.engine.submit(self.engine.manager.force_release("a", "")))
-            self.assertEqual(len(self.messages("Revoke")), 1)
+            self.assertEqual(len(self.messages("Revoke")), requests)
 
     def test_waits_are_short_until_the_lock_is_contended(self) -> None:
         self.first["Acquire"] = 1.5, {"code": "unavailable", "message": "no counter server"}
