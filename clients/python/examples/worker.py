@@ -17,8 +17,8 @@ def count(file: Path, lease: redlockd.Lease) -> int:
     The file also stores the last writer's fencing token. A write with an older token is rejected.
     """
     number, newest = map(int, file.read_text().split()) if file.exists() else (0, 0)
-    if lease.token < newest:
-        raise RuntimeError("stale fencing token: another worker has acquired the lock")
+    if lease.token is None or lease.token < newest:
+        raise RuntimeError("missing or stale fencing token: another worker may have acquired the lock")
     time.sleep(0.01)  # Without a lock, two workers would read the same number.
     file.write_text(f"{number + 1} {lease.token}")
     return number + 1

@@ -58,11 +58,15 @@ class BaseLock(Generic[L]):
         lease._engine.end_abandoned()
         wanted = self._reentry_key(lease._engine, owner)
         for key, state in _reentrant_leases.get():
-            if key == wanted and state.handles and (self._request.shared or not state.is_shared):
+            if key == wanted and state.handles and self._is_covered_by(state):
                 state.raise_if_lost()
                 lease._join(state)
                 return True
         return False
+
+    def _is_covered_by(self, state: LeaseState) -> bool:
+        request = self._request
+        return (request.shared or not state.is_shared) and (request.best_effort_token or state.token is not None)
 
     def _allow_reentry(self, lease: L, owner: object) -> None:
         others = (entry for entry in _reentrant_leases.get() if entry[1].handles)

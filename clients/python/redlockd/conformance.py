@@ -23,7 +23,7 @@ from .testing import FakeService
 Command = dict[str, Any]
 
 _DURATION_OPTIONS = ("ttl", "wait", "at_most_every", "at_most_for", "notice")
-_PLAIN_OPTIONS = ("owner", "shared", "subtree", "slots", "reason", "reentrant")
+_PLAIN_OPTIONS = ("owner", "shared", "subtree", "slots", "reason", "reentrant", "best_effort_token")
 _ERROR_EVENTS = {Contended: "contended", NotAllowed: "not_allowed", Invalid: "invalid", Lost: "not_held"}
 
 
@@ -236,8 +236,11 @@ class ConformanceDriver:
         self._emit(command, "done")
 
     async def outage(self, command: Command) -> None:
-        """Starts or ends an outage of the test double."""
-        self._service.is_available = not command["on"]
+        """Starts or ends an outage of the test double, or only of its counter server."""
+        if command.get("counter"):
+            self._service.issues_tokens = not command["on"]
+        else:
+            self._service.is_available = not command["on"]
         self._emit(command, "done")
 
 

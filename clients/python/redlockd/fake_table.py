@@ -18,7 +18,13 @@ from .fake_limits import (
     check_name,
     check_revoke,
 )
-from .messages import Message, format_duration, parse_duration
+from .messages import BEST_EFFORT_TOKEN, Message, format_duration, parse_duration
+
+# The error for a request that requires a fencing token while none can be issued.
+_NO_TOKEN: Message = {
+    "code": "unavailable",
+    "message": f"no fencing token could be issued. Use {BEST_EFFORT_TOKEN} if a lock without a token is acceptable",
+}
 
 
 @dataclass
@@ -30,7 +36,8 @@ class Entry:
     end: float = math.inf
     #: The public lease ID, which `LockTable.add` assigns. The hold that remains of a lease keeps it.
     lease: str = ""
-    token: int = 0
+    #: The fencing token, or `None` if the entry has none.
+    token: int | None = None
     #: Whether the entry is the hold that remains of a lease.
     is_released: bool = False
     is_revoked: bool = False
@@ -67,8 +74,13 @@ class Waiter:
 
     request: Message
     arrival: float
-    #: The grant, or else the response if the wait ended now.
+    #: The grant, `_NO_TOKEN`, or else the response if the wait ended now.
     response: Message
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the request has neither been granted nor failed."""
+        return "granted" not in self.response and self.response is not _NO_TOKEN
 
 
 class LockTable:
@@ -77,6 +89,8 @@ class LockTable:
     def __init__(self, max_ttl: float, max_hold: float) -> None:
         self._max_ttl = max_ttl
         self._max_hold = max_hold
+        #: Whether a grant can have a fencing token.
+        self.issues_tokens = True
         #: The entries by lock ID.
         self.entries: dict[str, Entry] = {}
         self._queue: list[Waiter] = []
@@ -156,7 +170,7 @@ class LockTable:
         reserved: list[Entry] = []
         for waiter in self._queue:
             waiter.response = self._try_grant(waiter.request, reserved)
-        self._queue = [waiter for waiter in self._queue if "granted" not in waiter.response]
+        self._queue = [waiter for waiter in self._queue if waiter.is_waiting]
 
     def _try_grant(self, request: Message, reserved: list[Entry]) -> Message:
         """Returns the response to one attempt. A refused request adds its names to `reserved`."""
@@ -182,11 +196,16 @@ class LockTable:
         return _describe_conflict(blocker, name if len(wanted.names) > 1 else "")
 
     def _grant(self, entry: Entry, request: Message, slot: int) -> Message:
+        if self.issues_tokens:
+            entry.token = next(self._numbers)
+        elif request.get("token") != BEST_EFFORT_TOKEN:
+            return _NO_TOKEN
+
         now = clock.now()
-        entry.token, entry.end = next(self._numbers), now + parse_duration(request["ttl"])
+        entry.end = now + parse_duration(request["ttl"])
         if "holdFor" in request:
             entry.hold_end = now + parse_duration(request["holdFor"])
-        lease = {"lockId": self.add(entry), "fencingToken": entry.token, "validity": request["ttl"], "slot": slot}
+        lease = {"lockId": self.add(entry), "validity": request["ttl"], "slot": slot, **_describe_token(entry)}
         return {"granted": lease, "grantedAt": now}
 
     def _find_lease(self, request: Message) -> Entry | None:
@@ -199,7 +218,7 @@ class LockTable:
         if entry is None or entry.is_revoked:
             return {"notHeld": {}}
         validity = format_duration(max(entry.end - clock.now(), 0.0))
-        return {"held": {"name": entry.names[0], "fencingToken": entry.token, "validity": validity}}
+        return {"held": {"name": entry.names[0], "validity": validity, **_describe_token(entry)}}
 
     def renew(self, request: Message) -> Message:
         """Answers a Renew request."""
@@ -227,6 +246,10 @@ class LockTable:
             end = clock.now() + parse_duration(request["keepFor"])
             self.add(replace(entry, is_released=True, end=end, hold_end=end))
         return {"outcome": "RELEASE_OUTCOME_RELEASED"}
+
+
+def _describe_token(entry: Entry) -> Message:
+    return {"noToken": {}} if entry.token is None else {"fencingToken": entry.token}
 
 
 def _describe_conflict(blocker: Entry, name: str) -> Message:

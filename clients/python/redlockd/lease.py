@@ -66,11 +66,12 @@ class BaseLease:
         return self._state.name
 
     @property
-    def token(self) -> int:
+    def token(self) -> int | None:
         """The fencing token. Send it to the protected resource with every access.
 
         The token is higher than that of every earlier holder, except holders that share the lock or
-        use another slot.
+        use another slot. It is `None` only if the lock was acquired with `best_effort_token`, while no
+        token could be issued.
         """
         return self._state.token
 

@@ -14,7 +14,19 @@ from .coroutines import Wait
 from .errors import Error, Invalid, Lost, Unavailable, sanitize
 from .failover import Failover
 from .interrupts import reraise_interrupt
-from .messages import CHECK, FIELD_ERRORS, GET, RELEASE, RENEW, REVOKE, Message, Renewal, format_duration, parse_renewal
+from .messages import (
+    CHECK,
+    FIELD_ERRORS,
+    GET,
+    RELEASE,
+    RENEW,
+    REVOKE,
+    Message,
+    Renewal,
+    format_duration,
+    parse_renewal,
+    parse_token,
+)
 from .options import LockRequest
 from .proxy import CALL_TIMEOUT, Proxy
 from .state import LeaseState
@@ -113,7 +125,7 @@ class LeaseManager:
             if "notHeld" in response:
                 raise Lost(request.name, "it expired or was released before it was attached")
             try:
-                name, token = str(response["held"]["name"]), int(response["held"].get("fencingToken", 0))
+                name, token = str(response["held"]["name"]), parse_token(response["held"])
             except FIELD_ERRORS as error:
                 reraise_interrupt(error)
                 raise proxy.invalid_response() from None

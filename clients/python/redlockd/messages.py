@@ -18,6 +18,9 @@ ACQUIRE, RENEW, RELEASE, CHECK, GET = (
 RENEW_BATCH = "redlock.v1.BatchService/RenewBatch"
 REVOKE = "redlock.v1.OperatorService/Revoke"
 
+#: The value of `AcquireRequest.token` that accepts a lock without a fencing token.
+BEST_EFFORT_TOKEN = "TOKEN_REQUIREMENT_BEST_EFFORT"
+
 #: The reasons for a loss that a proxy reports. They are floats so that they fit in shared memory.
 NOT_HELD, REVOKED = 1.0, 2.0
 
@@ -88,7 +91,7 @@ def parse_error(message: Message, request: Message, token: str | None) -> Error:
         return error
     if code in ("unauthenticated", "permission_denied"):
         return NotAllowed(text)
-    return Unavailable(text, _retry_after(message))
+    return Unavailable(text.replace(BEST_EFFORT_TOKEN, "best_effort_token=True"), _retry_after(message))
 
 
 def parse_batch_failure(failed: Message, renewal: Message, token: str | None) -> Error:
@@ -130,6 +133,11 @@ def parse_renewal(result: Message, sent: float) -> Renewal:
         return Renewal(sent, parse_expiry(result["renewed"], sent), 0.0)
     lost = result["lost"]
     return Renewal(sent, parse_expiry(lost, sent), REVOKED if lost.get("revoked") else NOT_HELD)
+
+
+def parse_token(lease: Message) -> int | None:
+    """Returns the fencing token in a grant or a Check result, or `None` if the lease has none."""
+    return None if "noToken" in lease else int(lease["fencingToken"])
 
 
 def parse_expiry(result: Message, sent: float) -> float:

@@ -14,7 +14,7 @@ from typing import Any, TypedDict
 
 from .errors import Invalid
 from .interrupts import reraise_interrupt
-from .messages import Message, format_duration
+from .messages import BEST_EFFORT_TOKEN, Message, format_duration
 
 # Margin in seconds for corrections of the nodes' clocks.
 _CLOCK_STEP_MARGIN = 0.02
@@ -42,6 +42,9 @@ class Options(TypedDict, total=False):
     - `notice`: How long before expiry a lease that could not be renewed is reported as lost.
       Default: 5 % of the TTL, at most 0.5.
     - `reason`: A description of the work, shown to clients that inspect the lock.
+    - `best_effort_token`: Accept the lock without a fencing token while none can be issued, as
+      during an outage of the counter server. `Lease.token` is then `None`. Such a holder does not
+      fence its predecessor, so do not use this for a lock whose resource checks tokens.
     """
 
     ttl: float | timedelta
@@ -56,6 +59,7 @@ class Options(TypedDict, total=False):
     reentrant: bool
     notice: float | timedelta | None
     reason: str
+    best_effort_token: bool
 
 
 @dataclass
@@ -75,6 +79,7 @@ class LockRequest:
     reentrant: bool = False
     notice: float | None = None
     reason: str = ""
+    best_effort_token: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str):
@@ -125,6 +130,8 @@ class LockRequest:
             message["subtree"] = self.subtree
         if self.reason:
             message["reason"] = self.reason
+        if self.best_effort_token:
+            message["token"] = BEST_EFFORT_TOKEN
         return message
 
     def long_hold_fields(self) -> Message:

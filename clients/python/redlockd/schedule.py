@@ -19,6 +19,7 @@ from .decorators import (
     resolve_name,
 )
 from .errors import Contended
+from .options import Options
 
 if TYPE_CHECKING:
     from typing_extensions import ParamSpec
@@ -31,7 +32,12 @@ _log = logging.getLogger("redlockd")
 
 
 def scheduled_once(
-    name: Name, *, at_most_every: float | timedelta, ttl: float | timedelta = 10.0, client: Client | None = None
+    name: Name,
+    *,
+    at_most_every: float | timedelta,
+    ttl: float | timedelta = 10.0,
+    best_effort_token: bool = False,
+    client: Client | None = None,
 ) -> Callable[[Callable[P, R]], Callable[P, R | None]]:
     """Returns a decorator for a job that every host schedules but only one should run.
 
@@ -41,7 +47,8 @@ def scheduled_once(
     The call is skipped and returns `None` if another host is running the job or started it less
     than `at_most_every` seconds ago. Choose a value that is shorter than the interval between runs
     and longer than the clock skew between hosts. The maximum is the proxy's `limits.max_hold`, 35
-    days by default. `name` can be a function of the job's arguments.
+    days by default. `name` can be a function of the job's arguments. See `Options` for
+    `best_effort_token`.
 
     If the job raises an exception, the lock is released immediately so that another host can run
     it. `sys.exit(0)` counts as success, unless a signal handler calls it.
@@ -54,6 +61,7 @@ def scheduled_once(
     that are shorter than `ttl`, so raise `ttl` for a job that runs for longer. A job that loses its
     lock is not stopped, and raises `Lost` when it ends. Closing the client also ends the lease.
     """
+    options: Options = {"at_most_every": at_most_every, "ttl": ttl, "best_effort_token": best_effort_token}
 
     def decorate(job: Callable[P, R]) -> Callable[P, R | None]:
         reject_async_function(job)
@@ -61,7 +69,7 @@ def scheduled_once(
 
         @functools.wraps(job)
         def run(*args: P.args, **kwargs: P.kwargs) -> R | None:
-            lock = (client or _client).lock(resolve_name(name, args, kwargs), at_most_every=at_most_every, ttl=ttl)
+            lock = (client or _client).lock(resolve_name(name, args, kwargs), **options)
             fired_at, lease = clock.now(), None
             try:
                 with lock as lease:

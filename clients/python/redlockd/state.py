@@ -36,7 +36,8 @@ class LeaseState:
         self.name = request.name
         self.ttl = request.ttl
         self.notice = request.effective_notice
-        self.token = 0
+        #: The fencing token, or `None` if the lease was granted without one.
+        self.token: int | None = None
         self.slot = 0
         #: The secret lock ID. Anyone who knows it can release the lock.
         self.lock_id = ""

@@ -29,7 +29,18 @@ from .engine import Engine
 from .errors import Invalid, Unavailable
 from .fake_limits import DEFAULT_MAX_HOLD, DEFAULT_MAX_TTL
 from .fake_table import Entry, LockTable
-from .messages import ACQUIRE, CHECK, NOT_HELD, RELEASE, RENEW, RENEW_BATCH, REVOKE, Message, parse_duration
+from .messages import (
+    ACQUIRE,
+    CHECK,
+    NOT_HELD,
+    RELEASE,
+    RENEW,
+    RENEW_BATCH,
+    REVOKE,
+    Message,
+    parse_duration,
+    parse_error,
+)
 from .options import to_seconds
 from .proxy import Proxy
 
@@ -54,6 +65,19 @@ class FakeService:
         self._mutex = threading.RLock()
         self._table = LockTable(to_seconds("max_ttl", max_ttl), to_seconds("max_hold", max_hold))
         self._engines: weakref.WeakSet[Engine] = weakref.WeakSet()
+
+    @property
+    def issues_tokens(self) -> bool:
+        """Whether grants have fencing tokens. Set this to false to simulate an outage of the counter server.
+
+        An acquire with `best_effort_token` then gets a lease without a token, and any other raises
+        `Unavailable`. Held leases are not affected.
+        """
+        return self._table.issues_tokens
+
+    @issues_tokens.setter
+    def issues_tokens(self, value: bool) -> None:
+        self._table.issues_tokens = value
 
     def client(self, *, on_renewal_error: OnRenewalError | None = None) -> Client:
         """Returns a synchronous client of this service."""
@@ -161,12 +185,14 @@ class FakeService:
             if "wait" not in request:
                 table.dequeue(waiter)
         try:
-            while "granted" not in waiter.response and clock.now() < deadline:
+            while waiter.is_waiting and clock.now() < deadline:
                 await Wait(min(clock.now() + _POLL_INTERVAL, deadline))
                 with self._open_table():
                     pass
             with self._mutex:
                 table.dequeue(waiter)
+            if "code" in waiter.response:
+                raise parse_error(waiter.response, request, None)
             return waiter.response.get("grantedAt", deadline), waiter.response
         except BaseException:
             with self._mutex:

@@ -64,6 +64,11 @@ class Cluster(Proxy):
     def __init__(self, *arguments):
         super().__init__("dev", "--nodes", "3", "--drain-delay", "0s", *arguments)
 
+    def stop_counter(self):
+        """Kills the counter server."""
+        [pid] = [int(line.split()[3]) for line in self.lines if line.startswith("fence ")]
+        os.kill(pid, signal.SIGKILL)
+
     def proxy(self, *arguments):
         """Starts another proxy for the same nodes."""
         servers = [line.split()[:2] for line in self.lines if line.startswith(("node ", "fence "))]

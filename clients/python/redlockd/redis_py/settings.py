@@ -28,9 +28,15 @@ class Settings(NamedTuple):
     uses_redlockd: bool
     namespace: str
     client: BaseClient
+    best_effort_token: bool
 
 
-def read_settings(stage: str | None = None, namespace: str | None = None, client: BaseClient | None = None) -> Settings:
+def read_settings(
+    stage: str | None = None,
+    namespace: str | None = None,
+    client: BaseClient | None = None,
+    best_effort_token: bool = False,
+) -> Settings:
     """Validates the arguments, and reads missing ones from the environment."""
     if stage is None:
         stage = os.environ.get("REDLOCKD_STAGE", "").strip()
@@ -47,7 +53,7 @@ def read_settings(stage: str | None = None, namespace: str | None = None, client
 
     if client is not None and not isinstance(client, BaseClient):
         raise Invalid(f"client must be a redlockd client, got an object of type {type(client).__name__}")
-    return Settings(stage != "redlockd", stage != "redis", namespace, client or _client)
+    return Settings(stage != "redlockd", stage != "redis", namespace, client or _client, best_effort_token)
 
 
 def lock_name(namespace: str, database: int, key: bytes) -> str:

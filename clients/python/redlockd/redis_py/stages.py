@@ -185,7 +185,7 @@ class StagedLock:
         has_key = False
 
         def take_lease(deadline: float) -> Awaitable[bool]:
-            acquire = lease.acquire(owner, timeout, max(deadline - clock.now(), 0.0))
+            acquire = lease.acquire(owner, timeout, max(deadline - clock.now(), 0.0), self._settings.best_effort_token)
             return self._driver.proxy(lease.engine, acquire, must_finish=False)
 
         try:

@@ -38,9 +38,11 @@ _last_refusals: weakref.WeakKeyDictionary[LeaseManager, _Refusal] = weakref.Weak
 class TimedAcquisition(Acquisition):
     """An acquire that accepts any timeout, and reports an outage even during an unlimited wait."""
 
-    def __init__(self, manager: LeaseManager, name: str, owner: str, timeout: float, wait: float) -> None:
+    def __init__(
+        self, manager: LeaseManager, name: str, owner: str, timeout: float, wait: float, best_effort_token: bool
+    ) -> None:
         ttl = timeout if timeout < math.inf else _DEFAULT_MAX_TTL
-        super().__init__(manager, LockRequest(name, ttl, wait, owner, notice=0.0))
+        super().__init__(manager, LockRequest(name, ttl, wait, owner, notice=0.0, best_effort_token=best_effort_token))
         self._timeout = timeout
         self._response: Message = {}
 

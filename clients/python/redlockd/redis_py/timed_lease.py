@@ -61,7 +61,7 @@ class TimedLease:
         self._timeout = 0.0
         self._is_hold = False
         self._fresh_until = 0.0
-        self.fencing_token = 0
+        self.fencing_token: int | None = None
         #: The time at which the lock should end. Infinite without a timeout.
         self.end = 0.0
         #: The time until which the nodes store the lock.
@@ -103,12 +103,12 @@ class TimedLease:
         """Whether the lease has neither been released nor reached its stored expiry."""
         return not self._has_ended and clock.now() < self._stored_until
 
-    async def acquire(self, owner: str, timeout: float, wait: float) -> bool:
+    async def acquire(self, owner: str, timeout: float, wait: float, best_effort_token: bool) -> bool:
         """Acquires the lock for `timeout` seconds. Returns false if it stays held for `wait` seconds."""
         timeout = max(timeout, _MIN_TTL)
         self._timeout = timeout
         self._owner = owner
-        acquisition = TimedAcquisition(self._engine.manager, self.name, owner, timeout, wait)
+        acquisition = TimedAcquisition(self._engine.manager, self.name, owner, timeout, wait, best_effort_token)
 
         def on_grant(state: LeaseState) -> None:
             granted_at = acquisition.granted_at(state)
