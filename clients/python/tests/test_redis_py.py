@@ -48,6 +48,7 @@ class DropInCase(MockTestCase):
     def setUp(self):
         super().setUp()
         self.locks = self.deployment.client
+        self.addCleanup(redis_py.uninstall)  # A lock in the last stage starts the check of plain commands.
         self.key = self.id()
         self.name = f"shop/0/{self.key}"
 
@@ -140,12 +141,11 @@ atexit.register(lock.release)
     def test_install_covers_earlier_objects_and_separates_databases(self):
         earlier = redis.lock.Lock(self.redis, self.key)
         with FakeService().as_default() as service, self.deployment.connect(db=3) as other:
-            self.addCleanup(redis_py.uninstall)
             redis_py.install(stage="redlockd", namespace="shop")
             with earlier, other.lock(self.key, blocking=False):
                 self.assertIsNotNone(service.holder(self.name))
                 self.assertIsNotNone(service.holder(f"shop/3/{self.key}"))
-                self.assertFalse(self.redis.exists(self.key))
+                self.assertEqual(self.redis.keys(self.key), [])
 
         redis_py.uninstall()
         with earlier:
@@ -436,7 +436,7 @@ class Failures(DropInCase):
                 lock = self.lock("both", timeout=timeout)
                 with patch.object(TimedLease, "acquire", acquire_late):
                     self.assertIs(lock.acquire(blocking=False), not rival)
-                self.assertIs(self.lock().locked(), not rival)
+                self.assertIs(self.service.holder(self.name) is not None, not rival)
                 self.assertEqual(self.redis.get(self.key), b"rival" if rival else lock.local.token)
                 lock.force_release()
 

@@ -1,5 +1,6 @@
-"""The warnings about commands that an application itself sends to the key of a lock."""
+"""The warnings and errors for commands that an application itself sends to the key of a lock."""
 
+import asyncio
 import contextlib
 import enum
 import functools
@@ -10,6 +11,7 @@ import logging
 import subprocess
 import sys
 import tempfile
+import threading
 import unittest
 from collections.abc import Iterator
 from typing import Any, Callable
@@ -18,8 +20,11 @@ from unittest.mock import patch
 from awaited import awaited
 from redis_servers import Deployment, connect, redis
 
-from redlockd import redis_py
+from redlockd import Invalid, clock, redis_py
+from redlockd.coroutines import Wait, poll_until
+from redlockd.manager import LeaseManager
 from redlockd.redis_py import plain_commands
+from redlockd.redis_py.timed_lease import TimedLease
 from redlockd.testing import FakeService
 
 log = logging.getLogger("redlockd")
@@ -38,7 +43,8 @@ class WarningCase(unittest.TestCase):
         self.stack = contextlib.ExitStack()
         self.addCleanup(self.stack.close)
         self.redis = self.deployment.redis
-        self.locks = self.stack.enter_context(FakeService().client())
+        self.service = FakeService()
+        self.locks = self.stack.enter_context(self.service.client())
 
     @contextlib.contextmanager
     def installed(self, stage: str = "both") -> Iterator[list[str]]:
@@ -88,6 +94,35 @@ class OneRedis(WarningCase):
                     self.assertEqual(pipeline.execute(), [None if command == "get" else 0])
                     self.assertEqual(len(warnings), 1)
 
+    def test_the_last_stage_refuses_commands_only_while_the_lock_is_held(self) -> None:
+        calls: list[Callable[[Any], object]] = [
+            lambda client: client.exists("{job}a", "job"),
+            lambda client: client.get(b"job"),
+            lambda client: client.delete("job"),
+            lambda client: client.pipeline(transaction=not self.is_cluster).get("{job}a").get("job").execute(),
+        ]
+        for client, call in itertools.product(self.clients(), calls):
+            expected = call(client)
+            with self.installed("redlockd") as warnings:
+                with client.lock("job", timeout=60):
+                    for _ in range(2):
+                        self.assertRaisesRegex(Invalid, "lock 'job': .* is held; replace it with lock", call, client)
+                    self.assertIsNone(client.get("job:data"))
+                self.assertEqual(call(client), expected)
+
+                self.service.hold("shop/0/job", owner="another process")
+                self.assertRaises(Invalid, call, client)
+                self.service.free("shop/0/job")
+            self.assertEqual(warnings, [])
+
+    def test_the_last_stage_does_not_call_a_lock_free_during_an_outage(self) -> None:
+        for client in self.clients():
+            with self.installed("redlockd"):
+                self.use_lock("job", client)
+                with patch.object(self.service, "is_available", False):
+                    self.assertRaisesRegex(Invalid, "may be held .*unavailable", client.exists, "job")
+                    self.assertEqual(client.exists("other"), 0)
+
     def test_a_log_handler_can_use_the_only_connection(self) -> None:
         client = self.stack.enter_context(self.deployment.connect(max_connections=1))
         calls: dict[str, Callable[[], object]] = {
@@ -128,7 +163,7 @@ class OneRedis(WarningCase):
                 self.assertEqual(len(warnings), 1)
 
     def test_the_calls_of_a_lock_cause_no_warning(self) -> None:
-        for client, stage, timeout in itertools.product(self.clients(), ("redis", "both"), (60, None)):
+        for client, stage, timeout in itertools.product(self.clients(), ("redis", "both", "redlockd"), (60, None)):
             with self.installed(stage) as warnings:
                 self.redis.script_flush()
                 lock, rival = (client.lock("job", timeout) for _ in range(2))
@@ -143,7 +178,7 @@ class OneRedis(WarningCase):
                 self.assertEqual(warnings, [])
 
                 client.get("job")
-                self.assertEqual(len(warnings), 1)
+                self.assertEqual(len(warnings), stage != "redlockd")
 
 
 class RedisCluster(OneRedis):
@@ -160,6 +195,52 @@ class Rules(WarningCase):
             lock.force_release()
         self.assertRegex(warnings[1], r"DEL at \S*test_redis_py_plain_commands.py:\d+ .*force_release")
         self.assertNotIn("secret", str(warnings))
+
+    def test_a_lock_class_is_checked_in_its_own_stage_and_namespace(self) -> None:
+        def lock(name: str, stage: str) -> Any:
+            lock_class = redis_py.Lock.configured(stage=stage, namespace="other", client=self.locks)
+            return self.redis.lock(name, timeout=60, lock_class=lock_class)
+
+        self.addCleanup(redis_py.uninstall)
+        for installed in (contextlib.nullcontext(), self.installed("both"), self.installed("redlockd")):
+            with installed, patch.object(log, "warning"), lock("moved", "redlockd"), lock("job", "both"):
+                self.assertRaises(Invalid, self.redis.exists, "moved")
+                self.assertEqual(self.redis.exists("job"), 1)
+
+    def test_a_command_follows_a_release_that_nobody_awaits(self) -> None:
+        async def main() -> None:
+            async with self.deployment.connect(module=redis.asyncio) as client:
+                await client.ping()
+                lock = client.lock("job", timeout=60)
+                await lock.acquire(token="reused")
+                self.assertEqual(await asyncio.gather(lock.release(), client.delete("job")), [None, 0])
+
+        release = TimedLease.release
+
+        async def release_late(lease: TimedLease) -> bool:
+            await Wait(clock.now() + 0.1)
+            return await release(lease)
+
+        with self.installed("redlockd"), patch.object(TimedLease, "release", release_late):
+            asyncio.run(main())
+
+    def test_the_event_loop_runs_while_a_command_waits_for_the_proxy(self) -> None:
+        async def holder(*unused: object) -> None:
+            is_asking.set()
+            self.assertTrue(await poll_until(has_loop_run.is_set, clock.now() + 20))
+
+        async def main() -> None:
+            async with self.deployment.connect(module=redis.asyncio) as client:
+                command = asyncio.ensure_future(client.exists("job"))
+                await asyncio.to_thread(is_asking.wait, 20)
+                has_loop_run.set()
+                self.assertEqual((await command, is_asking.is_set()), (0, True))
+
+        is_asking, has_loop_run = threading.Event(), threading.Event()
+        with self.installed("redlockd"):
+            self.use_lock("job")
+            with patch.object(LeaseManager, "holder", holder):
+                asyncio.run(main())
 
     def test_all_forms_of_a_name_match(self) -> None:
         class Name(str, enum.Enum):
@@ -261,7 +342,7 @@ client.delete("shop:job")
                 self.assertIsNone(self.redis.get("job"))
             warning.assert_called_once()
 
-    def test_uninstall_and_the_last_stage_restore_the_clients(self) -> None:
+    def test_uninstall_restores_the_clients(self) -> None:
         def methods() -> list[object]:
             return [
                 redis.Redis._execute_command,
@@ -275,10 +356,6 @@ client.delete("shop:job")
             redis_py.install(stage="both", namespace="shop", client=self.locks)
             self.assertTrue(set(methods()).isdisjoint(originals))
         self.assertEqual(methods(), originals)
-
-        with self.installed():
-            redis_py.install(stage="redlockd", namespace="shop", client=self.locks)
-            self.assertEqual(methods(), originals)
 
     def test_uninstall_keeps_a_later_wrapper_and_ends_the_warnings(self) -> None:
         target = redis.Redis

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Awaitable, Coroutine
+from contextvars import ContextVar
 from typing import Any, Callable, TypeVar
 
 from .. import aio, clock
@@ -17,12 +18,14 @@ from ..coroutines import run_blocking
 from ..engine import Engine
 from ..errors import Error
 from . import library
-from .plain_commands import is_own_command
 
 T = TypeVar("T")
 
 # Seconds for which a cancelled caller still waits for a release. That then continues on its own.
 _MAX_CANCELLATION_DELAY = 0.1
+
+#: Whether the current thread or task is sending a lock's own command.
+is_own_command: ContextVar[bool] = ContextVar("redlockd.redis_py.drivers", default=False)
 
 # An event loop has only weak references to its tasks.
 _tasks: set[asyncio.Task[Any]] = set()

@@ -69,7 +69,7 @@ class StagedLock:
         if self._stays_in_redis:
             settings = settings._replace(uses_redis=True, uses_redlockd=False)
         else:
-            plain_commands.watch(lock)
+            plain_commands.watch(lock, settings)
         self._settings = settings
         self._driver = driver
         self._original = driver.original
