@@ -364,6 +364,16 @@ class Requests(DropInCase):
         reasons = [each["reason"] for each in self.proxy.messages("Revoke")]
         self.assertEqual(reasons, ["released with the lock's token", "released by name"])
 
+    def test_a_denied_release_by_name_or_token_is_reported_in_every_stage(self):
+        self.hold(token="job", timeout=60)
+        for call, stage in itertools.product(("Revoke", "Get"), ("redis", "both", "redlockd")):
+            self.report_holder()
+            self.responses[call] = 403, {"code": "permission_denied", "message": "needs an access file"}
+            with self.subTest(call=call, stage=stage):
+                lock = self.lock(stage)
+                self.assertRaisesRegex(redis.exceptions.NoPermissionError, "access file", lock.force_release)
+                self.assertRaisesRegex(redis.exceptions.NoPermissionError, "access file", lock.do_release, "job")
+
     def test_a_background_release_spares_a_later_lease_with_the_same_token(self):
         for is_released in (False, True):
             lock = self.hold(token="job", timeout=3_600)

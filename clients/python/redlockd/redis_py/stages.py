@@ -16,6 +16,7 @@ from typing import Any, Callable, NamedTuple, TypeVar
 from redis.exceptions import LockError, LockNotOwnedError, RedisClusterException, RedisError, ResponseError
 
 from .. import clock
+from ..errors import NotAllowed
 from ..options import default_owner
 from . import library, plain_commands, releases, task_queues, unsupported
 from .drivers import Driver
@@ -416,11 +417,14 @@ class StagedLock:
         return await self._driver.proxy(engine, engine.manager.delete_lease(self._name, lease_id, reason))
 
     async def _call(self, call: Awaitable[T], is_required: bool) -> T | None:
-        """Awaits a call. Only logs the failure of a server on which this stage does not depend."""
+        """Awaits a call. Only logs the failure of a server on which this stage does not depend.
+
+        A proxy's denial is always raised, because it would leave a lease held at every such release.
+        """
         try:
             return await call
         except _REDIS_ERRORS as error:
-            if is_required:
+            if is_required or isinstance(error.__cause__, NotAllowed):
                 raise
             _log.info("%s: failed to release a lock that another stage may hold: %s", self._name, error)
             return None
