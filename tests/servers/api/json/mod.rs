@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::support::*;
 
+mod cluster_id;
 mod connections;
 mod cors;
 mod encodings;
