@@ -103,40 +103,5 @@
         </plugins>
       </build>
     </profile>
-    <!-- With -Dapi, checks that each library is compatible with its recorded public API. -->
-    <profile>
-      <id>api</id>
-      <activation>
-        <property>
-          <name>api</name>
-        </property>
-        <file>
-          <exists>${basedir}/api.sig</exists>
-        </file>
-      </activation>
-      <build>
-        <plugins>
-          <plugin>
-            <groupId>jakarta.tck</groupId>
-            <artifactId>sigtest-maven-plugin</artifactId>
-            <version>2.6</version>
-            <configuration>
-              <sigfile>${project.basedir}/api.sig</sigfile>
-              <packages>${api.package}</packages>
-              <attach>false</attach>
-              <ignoreAllJDKClasses>true</ignoreAllJDKClasses>
-              <ignoreAllJdkClasses>true</ignoreAllJdkClasses>
-            </configuration>
-            <executions>
-              <execution>
-                <goals>
-                  <goal>check</goal>
-                </goals>
-              </execution>
-            </executions>
-          </plugin>
-        </plugins>
-      </build>
-    </profile>
   </profiles>
 </project>

@@ -9,10 +9,6 @@
   <artifactId>redlockd-client</artifactId>
   <description>Acquires and renews distributed locks through redlockd proxies</description>
 
-  <properties>
-    <api.package>redlockd</api.package>
-  </properties>
-
   <dependencies>
     <!-- The jar contains relocated copies of these. Optional keeps them out of applications. -->
     <dependency>

@@ -9,10 +9,6 @@
   <artifactId>redlockd-shedlock</artifactId>
   <description>ShedLock LockProvider for redlockd</description>
 
-  <properties>
-    <api.package>redlockd.shedlock</api.package>
-  </properties>
-
   <dependencies>
     <dependency>
       <groupId>redlockd</groupId>

@@ -9,10 +9,6 @@
   <artifactId>redlockd-spring-integration</artifactId>
   <description>Spring Integration LockRegistry for redlockd</description>
 
-  <properties>
-    <api.package>redlockd.spring</api.package>
-  </properties>
-
   <dependencies>
     <dependency>
       <groupId>redlockd</groupId>

@@ -1,3 +1,0 @@
-module redlockd/clients/go
-
-go 1.19
