@@ -1,6 +1,8 @@
 package redlockd
 
 import (
+	"fmt"
+	"net/netip"
 	"net/url"
 	"strings"
 )
@@ -18,6 +20,8 @@ type address struct {
 	host string
 	// socket is the path of the proxy's Unix socket, or empty for TCP.
 	socket string
+	// isImplicitPlaintext is set if the address means http only because it has no scheme.
+	isImplicitPlaintext bool
 }
 
 // String returns the address in the form that users write.
@@ -29,7 +33,7 @@ func (a address) String() string {
 }
 
 // parseAddresses parses proxy addresses. Each string may be a comma-separated list.
-func parseAddresses(servers []string) ([]address, error) {
+func parseAddresses(servers []string, credentials *credentials) ([]address, error) {
 	var addresses []address
 	entries := strings.Split(strings.Join(servers, ","), ",")
 	for _, entry := range entries {
@@ -42,9 +46,13 @@ func parseAddresses(servers []string) ([]address, error) {
 		if entry = trimmed(entry); entry == "" {
 			continue
 		}
-		address, reason := parseAddress(entry)
+		address, reason := parseAddress(entry, credentials.hasTLS())
 		if reason != "" {
 			return nil, &Invalid{Detail: sanitize(entry) + ": " + reason + "; expected a URL such as " + defaultServer}
+		}
+		if credentials.tokenFile != "" && address.isImplicitPlaintext && !isLoopback(address.host) {
+			const format = "%[1]s: the token would be sent unencrypted; write https://%[1]s, or http://%[1]s if the network encrypts it"
+			return nil, &Invalid{Detail: fmt.Sprintf(format, sanitize(entry))}
 		}
 		addresses = append(addresses, address)
 	}
@@ -54,7 +62,7 @@ func parseAddresses(servers []string) ([]address, error) {
 	return addresses, nil
 }
 
-func parseAddress(text string) (found address, reason string) {
+func parseAddress(text string, hasTLS bool) (found address, reason string) {
 	if strings.HasPrefix(text, unix) {
 		path := strings.TrimPrefix(strings.TrimPrefix(text, unix), "//")
 		if !strings.HasPrefix(path, "/") {
@@ -62,7 +70,10 @@ func parseAddress(text string) (found address, reason string) {
 		}
 		return address{base: "http://localhost", socket: path}, ""
 	}
-	if !strings.Contains(text, "://") {
+	isBare := !strings.Contains(text, "://")
+	if isBare && hasTLS {
+		text = "https://" + text
+	} else if isBare {
 		text = "http://" + text
 	}
 	parsed, err := url.Parse(text)
@@ -76,5 +87,10 @@ func parseAddress(text string) (found address, reason string) {
 	case strings.Trim(parsed.Path, "/") != "" || parsed.RawQuery != "" || parsed.Fragment != "":
 		return found, "a proxy address must not contain a path, query or fragment"
 	}
-	return address{base: parsed.Scheme + "://" + parsed.Host, host: parsed.Hostname()}, ""
+	return address{base: parsed.Scheme + "://" + parsed.Host, host: parsed.Hostname(), isImplicitPlaintext: isBare && !hasTLS}, ""
+}
+
+func isLoopback(host string) bool {
+	ip, _ := netip.ParseAddr(host)
+	return ip.IsLoopback() || strings.EqualFold(host, "localhost")
 }

@@ -90,7 +90,7 @@ func (c *Client) sendInLane(ctx context.Context, proxy *proxy, request acquireRe
 		case result.MustQueue != nil:
 			return nil, errMustQueue
 		default:
-			return proxy.toGrant(request.Name, result.Acquire, sent)
+			return proxy.toGrant(request, result.Acquire, sent)
 		}
 	}
 	if err := proxy.takePermit(ctx, lane.connections); err != nil {

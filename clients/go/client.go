@@ -30,6 +30,9 @@ type Config struct {
 	// Servers lists the proxies, nearest first. All must use the same nodes. An address is
 	// http://host:port, https://host:port, unix:/path or host:port. Default:
 	// http://127.0.0.1:50051.
+	//
+	// host:port means https if CAFile, CertFile or TLS is set, and otherwise http. With only
+	// TokenFile, it must be a loopback address.
 	Servers []string
 	// CAFile is a PEM file with the CA certificates that verify https:// proxies. Default: the
 	// system's CAs.
@@ -118,13 +121,13 @@ func New(config Config) (*Client, error) {
 	if len(config.Servers) == 0 {
 		config.Servers = []string{defaultServer}
 	}
-	addresses, err := parseAddresses(config.Servers)
-	if err != nil {
-		return nil, err
-	}
 	credentials := &credentials{
 		caFile: config.CAFile, certFile: config.CertFile, keyFile: config.KeyFile,
 		tokenFile: config.TokenFile, serverName: config.ServerName, base: config.TLS.Clone(),
+	}
+	addresses, err := parseAddresses(config.Servers, credentials)
+	if err != nil {
+		return nil, err
 	}
 	if err := credentials.check(); err != nil {
 		return nil, err

@@ -226,8 +226,43 @@ func TestNewRejectsInvalidConfig(t *testing.T) {
 
 func TestAddresses(t *testing.T) {
 	t.Parallel()
-	addresses, err := parseAddresses([]string{"\ufeff 127.0.0.1:1 ,http://a:2/", "https://[::1]:3", "unix:///run/b@c.sock"})
+	addresses, err := parseAddresses([]string{"\ufeff 127.0.0.1:1 ,http://a:2/", "https://[::1]:3", "unix:///run/b@c.sock"}, &credentials{})
 	if text := fmt.Sprint(addresses); err != nil || text != "[http://127.0.0.1:1 http://a:2 https://[::1]:3 unix:/run/b@c.sock]" {
 		t.Errorf("%s, %v", text, err)
+	}
+}
+
+func TestBareAddressNeverSendsATokenToAnotherHostInPlaintext(t *testing.T) {
+	t.Parallel()
+	token := credentials{tokenFile: "token"}
+	for _, test := range []struct {
+		server      string
+		credentials credentials
+		// want is empty if the address is refused.
+		want string
+	}{
+		{"proxy.invalid:1", credentials{}, "http://proxy.invalid:1"},
+		{"proxy.invalid:1", credentials{caFile: "ca", tokenFile: "token"}, "https://proxy.invalid:1"},
+		{"localhost:1", credentials{certFile: "cert", keyFile: "key"}, "https://localhost:1"},
+		{"proxy.invalid:1", credentials{base: &tls.Config{}}, "https://proxy.invalid:1"},
+		{"http://proxy.invalid:1", credentials{caFile: "ca", tokenFile: "token"}, "http://proxy.invalid:1"},
+		{"http://proxy.invalid:1", token, "http://proxy.invalid:1"},
+		{"LocalHost:1", token, "http://LocalHost:1"},
+		{"127.0.0.2:1", token, "http://127.0.0.2:1"},
+		{"[::1]:1", token, "http://[::1]:1"},
+		{"unix:/socket", token, "unix:/socket"},
+		{"proxy.invalid:1", token, ""},
+		{"192.0.2.1:1", token, ""},
+		{"127.0.0.1.invalid:1", token, ""},
+		{"localhost:1,proxy.invalid:1", token, ""},
+	} {
+		addresses, err := parseAddresses([]string{test.server}, &test.credentials)
+
+		if test.want == "" && (!errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "write https://")) {
+			t.Errorf("%s: got %v and %v, want a refusal", test.server, addresses, err)
+		}
+		if test.want != "" && (err != nil || addresses[0].String() != test.want) {
+			t.Errorf("%s: got %v and %v, want %s", test.server, addresses, err, test.want)
+		}
 	}
 }

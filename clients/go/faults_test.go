@@ -89,20 +89,3 @@ func TestHoldUntilReleasedRejectsOptionsThatCannotBeStored(t *testing.T) {
 		expectEqual(t, "release error", lease.Release(), nil)
 	})
 }
-
-func TestForceReleaseFailsOverUnlessItMayHaveRun(t *testing.T) {
-	rejected := respondWith(http.StatusTooManyRequests, `{"code": "resource_exhausted"}`)
-	for index, handler := range []http.HandlerFunc{hangs, noQuorum, rejected} {
-		retries := []int{0, 0, 1}[index]
-		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
-			first.on("Revoke", handler)
-			second.on("Revoke", respondOK(`{"deleted": {}}`))
-
-			wasHeld, err := client.ForceRelease(context.Background(), "a")
-
-			expectEqual(t, "retries", len(second.requests("Revoke")), retries)
-			expectEqual(t, "was held", wasHeld, retries == 1)
-			expectEqual(t, "unavailable", errors.Is(err, ErrUnavailable), retries == 0)
-		})
-	}
-}

@@ -23,7 +23,13 @@ func (l *Lease) Name() string { return l.name }
 // Token returns the fencing token. It is higher than that of every earlier holder, except holders
 // that share the lock or use another slot. Send it with every access to the protected resource,
 // which should reject lower tokens.
+//
+// Tokens start at 1. The result is 0 if the lease has none; see [Lease.HasToken].
 func (l *Lease) Token() uint64 { return l.token }
+
+// HasToken reports whether the lease has a fencing token. Only a lease that was acquired with
+// [Options.BestEffortToken] can lack one, also after [Client.Attach].
+func (l *Lease) HasToken() bool { return l.token != 0 }
 
 // Slot returns the zero-based index of the slot that this lease holds. See [Options.Slots].
 func (l *Lease) Slot() int { return l.slot }

@@ -32,6 +32,7 @@ type acquireRequest struct {
 	Wait      jsonDuration `json:"wait,omitempty"`
 	Owner     string       `json:"owner"`
 	Reason    string       `json:"reason,omitempty"`
+	Token     string       `json:"token,omitempty"`
 	// RequestID is secret, as is the LockID of other messages.
 	RequestID []byte `json:"requestId"`
 	Attempt   int32  `json:"attempt"`
@@ -42,7 +43,10 @@ type acquireRequest struct {
 	Abandon     bool         `json:"abandon,omitempty"`
 }
 
-const modeHold = "LOCK_MODE_HOLD"
+const (
+	modeHold        = "LOCK_MODE_HOLD"
+	tokenBestEffort = "TOKEN_REQUIREMENT_BEST_EFFORT"
+)
 
 type acquireResponse struct {
 	Granted   *granted   `json:"granted"`
@@ -51,9 +55,15 @@ type acquireResponse struct {
 
 type granted struct {
 	leaseTerm
-	LockID string `json:"lockId"`
-	Token  uint64 `json:"fencingToken,string"`
-	Slot   int    `json:"slot"`
+	LockID  string    `json:"lockId"`
+	Token   uint64    `json:"fencingToken,string"`
+	NoToken *struct{} `json:"noToken"`
+	Slot    int       `json:"slot"`
+}
+
+// satisfies reports whether the grant is complete, and has a token if the request requires one.
+func (g *granted) satisfies(request acquireRequest) bool {
+	return g.LockID != "" && (g.Token > 0 || g.NoToken != nil && request.Token == tokenBestEffort)
 }
 
 type contended struct {
@@ -221,14 +231,42 @@ type getResponse struct {
 }
 
 type revokeRequest struct {
-	Name   string `json:"name"`
-	Reason string `json:"reason"`
-	Now    bool   `json:"now"`
+	Name    string `json:"name"`
+	Reason  string `json:"reason"`
+	IfLease string `json:"ifLease,omitempty"`
+	Now     bool   `json:"now,omitempty"`
 }
 
 type revokeResponse struct {
-	Deleted *struct{} `json:"deleted"`
-	Free    *struct{} `json:"free"`
+	Ending  *revokedLease  `json:"ending"`
+	Others  []revokedLease `json:"others"`
+	Deleted *struct{}      `json:"deleted"`
+	Free    *struct{}      `json:"free"`
+}
+
+type revokedLease struct {
+	Lease string `json:"lease"`
+}
+
+// leases returns the IDs of the leases that were revoked, but not deleted.
+func (r revokeResponse) leases() (ids []string) {
+	if r.Ending == nil {
+		return nil
+	}
+	for _, revoked := range append(r.Others, *r.Ending) {
+		ids = append(ids, revoked.Lease)
+	}
+	return ids
+}
+
+// hasOutcome reports whether the response is complete. An empty lease ID would match any lease.
+func (r revokeResponse) hasOutcome() bool {
+	for _, id := range r.leases() {
+		if id == "" {
+			return false
+		}
+	}
+	return r.Ending != nil || r.Deleted != nil || r.Free != nil
 }
 
 // errorResponse is an error in the format of the Connect protocol.

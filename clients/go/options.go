@@ -54,6 +54,10 @@ type Options struct {
 	// for work that cannot be stopped. The lock then outlasts a pause, an outage and a crash, even if
 	// the lease is reported as lost. A release still frees it.
 	HoldUntilReleased bool
+	// BestEffortToken accepts a lock without a fencing token while none can be issued, as during an
+	// outage of the counter server. See [Lease.HasToken]. Such a holder never fences its predecessor, so
+	// do not set this for a name whose other holders rely on their tokens.
+	BestEffortToken bool
 }
 
 const (
@@ -92,6 +96,14 @@ func (o Options) mode() string {
 	if len(o.And) > 0 || o.Subtree || o.storedFor() > 0 {
 		// Old proxies would silently ignore these options, but they reject this mode.
 		return "LOCK_MODE_ALL"
+	}
+	return ""
+}
+
+// tokenRequirement returns the token field of the request, or "" for the proxy's default.
+func (o Options) tokenRequirement() string {
+	if o.BestEffortToken {
+		return tokenBestEffort
 	}
 	return ""
 }

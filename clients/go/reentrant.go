@@ -40,6 +40,10 @@ func (c *Client) reenter(ctx context.Context, name string, options Options) (con
 		return ctx, nil, &Invalid{Detail: "Reentrant: the enclosing lease of " + sanitize(name) +
 			" does not cover this request; use the same Shared, And, Subtree and Slots, or release it first"}
 	}
+	if !enclosing.HasToken() && !options.BestEffortToken {
+		return ctx, nil, &Invalid{Detail: "Reentrant: the enclosing lease of " + sanitize(name) +
+			" has no fencing token; set BestEffortToken in both calls or in neither"}
+	}
 	ctx, lease := held.addHolder(ctx, name)
 	lease.isNested = true
 	return withLease(ctx, lease, options.And), lease, nil

@@ -92,6 +92,12 @@ func (s *Service) SetUnavailable(isUnavailable bool) {
 	s.update(func() { s.isUnavailable = isUnavailable })
 }
 
+// SetCounterUnavailable starts or ends a simulated outage of the counter server. Locks are then granted
+// only with BestEffortToken, and have no fencing token. Existing leases are not affected.
+func (s *Service) SetCounterUnavailable(isUnavailable bool) {
+	s.update(func() { s.table.isCounterDown = isUnavailable })
+}
+
 // SetMaxTTL sets the longest TTL that the service grants, like a proxy's limits.max_ttl. The default
 // is 5 minutes.
 func (s *Service) SetMaxTTL(maxTTL time.Duration) {

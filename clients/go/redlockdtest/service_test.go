@@ -50,3 +50,20 @@ func TestBatchHasOneResultPerLease(t *testing.T) {
 		t.Errorf("the lease expires in %v", left)
 	}
 }
+
+func TestRevokedLeaseKeepsItsLockUntilItIsFreedByItsID(t *testing.T) {
+	service := New(t)
+	held, _, _ := service.table.acquire(request{Name: "a", TTL: duration(time.Minute)}, nil)
+
+	revoked, _ := service.serve(background, revoke, request{Name: "a"})
+	renewal, _ := service.renew(request{LockID: held.lockID, TTL: duration(time.Minute)})
+	_, err := service.serve(background, revoke, request{Name: "a", IfLease: "0000000000000000", Now: true})
+	if revoked["ending"] == nil || renewal["lost"] == nil || err != errOtherLease || !service.IsHeld("a") {
+		t.Fatalf("the revocation %v, the renewal %v and the error %v", revoked, renewal, err)
+	}
+
+	_, err = service.serve(background, revoke, request{Name: "a", IfLease: held.leaseID, Now: true})
+	if err != nil || service.IsHeld("a") {
+		t.Errorf("the lock is not free: %v", err)
+	}
+}

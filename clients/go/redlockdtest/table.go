@@ -11,19 +11,24 @@ const lockIDPrefix = "test-lease-"
 // entry is a lease, or the hold that remains of one.
 type entry struct {
 	// request is the Acquire request that created the lease.
-	request           request
-	lockID            string
-	keys              []key
+	request         request
+	lockID, leaseID string
+	keys            []key
+	// token is 0 if the lease has none.
 	token, slot       int
 	grantedAt, expiry time.Time
 	// isReleased is set if only a hold remains.
 	isReleased bool
+	// isRevoked is set if the lease can no longer be renewed.
+	isRevoked bool
 }
 
 // table holds the entries by lock ID.
 type table struct {
-	entries   map[string]*entry
-	lastToken int
+	entries map[string]*entry
+	// grants counts the leases. Its value is also the latest fencing token.
+	grants        int
+	isCounterDown bool
 }
 
 // conflict is the reason that a request cannot be granted.
@@ -61,13 +66,23 @@ func (t *table) covering(name string) (found []*entry) {
 	return found
 }
 
-// holder returns the entry that conflicts with a key and expires last, or nil if there is none.
-func (t *table) holder(wanted key) (last *entry) {
+// holders returns the entries that conflict with a key.
+func (t *table) holders(wanted key) (found []*entry) {
 	for _, held := range t.entries {
 		for _, k := range held.keys {
-			if k.name == wanted.name && !(k.isShared && wanted.isShared) && (last == nil || held.expiry.After(last.expiry)) {
-				last = held
+			if k.name == wanted.name && !(k.isShared && wanted.isShared) {
+				found = append(found, held)
 			}
+		}
+	}
+	return found
+}
+
+// holder returns the entry that conflicts with a key and expires last, or nil if there is none.
+func (t *table) holder(wanted key) (last *entry) {
+	for _, held := range t.holders(wanted) {
+		if last == nil || held.expiry.After(last.expiry) {
+			last = held
 		}
 	}
 	return last
@@ -101,10 +116,13 @@ func (t *table) firstConflict(keys []key, reserved reservations) (blocked *confl
 }
 
 func (t *table) store(r request, slot int, keys []key) *entry {
-	t.lastToken++
+	t.grants++
 	held := &entry{
-		request: r, lockID: fmt.Sprint(lockIDPrefix, t.lastToken), keys: keys,
-		token: t.lastToken, slot: slot, grantedAt: time.Now(),
+		request: r, lockID: fmt.Sprint(lockIDPrefix, t.grants), leaseID: fmt.Sprintf("%016x", t.grants),
+		keys: keys, slot: slot, grantedAt: time.Now(),
+	}
+	if !t.isCounterDown {
+		held.token = t.grants
 	}
 	held.extend(time.Duration(r.TTL))
 	held.extend(time.Duration(r.HoldFor))

@@ -13,13 +13,18 @@ import (
 )
 
 const (
-	modeShared  = "LOCK_MODE_SHARED"
-	lockService = "/redlock.v1.LockService/"
-	renewBatch  = "/redlock.v1.BatchService/RenewBatch"
-	revoke      = "/redlock.v1.OperatorService/Revoke"
+	modeShared      = "LOCK_MODE_SHARED"
+	tokenBestEffort = "TOKEN_REQUIREMENT_BEST_EFFORT"
+	lockService     = "/redlock.v1.LockService/"
+	renewBatch      = "/redlock.v1.BatchService/RenewBatch"
+	revoke          = "/redlock.v1.OperatorService/Revoke"
 )
 
-var errOutage = errors.New("the test simulates an outage")
+var (
+	errOutage     = errors.New("the test simulates an outage")
+	errNoToken    = errors.New("the test simulates an outage of the counter server. Use " + tokenBestEffort + " if a lock without a token is acceptable")
+	errOtherLease = errors.New("another lease holds the lock")
+)
 
 // duration is a duration in the protobuf JSON format.
 type duration time.Duration
@@ -33,9 +38,10 @@ func (d *duration) UnmarshalText(text []byte) error {
 // request has the fields of all request messages that the service uses.
 type request struct {
 	Name, Mode, Owner, Reason, LockID   string
+	Token, IfLease                      string
 	MoreNames                           []string
 	Slots                               int
-	Subtree, Downgrade                  bool
+	Subtree, Downgrade, Now             bool
 	TTL, Wait, Waited, HoldFor, KeepFor duration
 	Renewals                            []request
 }
@@ -61,16 +67,20 @@ func (t transport) RoundTrip(post *http.Request) (*http.Response, error) {
 	var err error
 	t.service.update(func() { response, err = t.service.serve(post.Context(), post.URL.Path, r) })
 	status := http.StatusOK
-	if err == errOutage {
+	switch err {
+	case nil:
+	case errOutage, errNoToken:
 		status, response = http.StatusServiceUnavailable, object{"code": "unavailable", "message": err.Error()}
-	} else if err != nil {
+	case errOtherLease:
+		status, response = http.StatusBadRequest, object{"code": "failed_precondition", "message": err.Error()}
+	default:
 		status, response = http.StatusBadRequest, object{"code": "invalid_argument", "message": err.Error()}
 	}
 	body, err := json.Marshal(response)
 	return &http.Response{StatusCode: status, Body: io.NopCloser(bytes.NewReader(body))}, err
 }
 
-// serve returns the response to a request. Any error but errOutage describes an invalid request.
+// serve returns the response to a request. An error without a variable describes an invalid request.
 func (s *Service) serve(ctx context.Context, method string, r request) (object, error) {
 	if s.isUnavailable {
 		return nil, errOutage
@@ -101,16 +111,29 @@ func (s *Service) acquire(ctx context.Context, r request) (object, error) {
 	}
 	received := time.Now()
 	switch w := s.wait(ctx, r); {
+	case w.granted != nil && w.granted.token == 0 && r.Token != tokenBestEffort:
+		delete(s.table.entries, w.granted.lockID)
+		return nil, errNoToken
 	case w.granted != nil:
-		return object{"granted": object{
-			"lockId": w.granted.lockID, "fencingToken": fmt.Sprint(w.granted.token), "slot": w.granted.slot,
+		return object{"granted": w.granted.withToken(object{
+			"lockId": w.granted.lockID, "slot": w.granted.slot,
 			"validity": time.Duration(r.TTL).String(), "servedFor": w.granted.grantedAt.Sub(received).String(),
-		}}, nil
+		})}, nil
 	case s.isUnavailable:
 		return nil, errOutage
 	default:
 		return object{"contended": describe(w.blocked, r.Slots > 1)}, nil
 	}
+}
+
+// withToken adds the fencing token, or the note that there is none, to a response.
+func (e *entry) withToken(fields object) object {
+	if e.token == 0 {
+		fields["noToken"] = object{}
+	} else {
+		fields["fencingToken"] = fmt.Sprint(e.token)
+	}
+	return fields
 }
 
 // describe returns the fields of a Contended message.
@@ -139,6 +162,9 @@ func (s *Service) renew(r request) (object, error) {
 	held := s.table.lease(r.LockID)
 	if held == nil {
 		return object{"lost": object{}}, nil
+	}
+	if held.isRevoked {
+		return object{"lost": object{"revoked": true, "validity": time.Until(held.expiry).String()}}, nil
 	}
 	if r.Downgrade {
 		if held.request.Mode == modeShared || held.request.Subtree {
@@ -173,8 +199,8 @@ func (s *Service) check(r request) (object, error) {
 	if !strings.HasPrefix(r.LockID, lockIDPrefix) {
 		return nil, errors.New("lock_id: the value is not a lock ID; use the one that Detach returned")
 	}
-	if held := s.table.lease(r.LockID); held != nil {
-		return object{"held": object{"name": held.name(), "fencingToken": fmt.Sprint(held.token)}}, nil
+	if held := s.table.lease(r.LockID); held != nil && !held.isRevoked {
+		return object{"held": held.withToken(object{"name": held.name()})}, nil
 	}
 	return object{"notHeld": object{}}, nil
 }
@@ -194,11 +220,26 @@ func (s *Service) revoke(r request) (object, error) {
 		return nil, err
 	}
 
-	outcome := "free"
-	wanted := key{name: r.Name}
-	for held := s.table.holder(wanted); held != nil; held = s.table.holder(wanted) {
-		s.lose(held)
-		outcome = "deleted"
+	holders := s.table.holders(key{name: r.Name})
+	var revoked []object
+	for _, held := range holders {
+		if r.IfLease != "" && r.IfLease != held.leaseID {
+			continue
+		}
+		held.isRevoked = true
+		if r.Now {
+			s.lose(held)
+		}
+		revoked = append(revoked, object{"lease": held.leaseID})
 	}
-	return object{outcome: object{}}, nil
+
+	switch {
+	case len(holders) == 0:
+		return object{"free": object{}}, nil
+	case len(revoked) == 0:
+		return nil, errOtherLease
+	case r.Now:
+		return object{"deleted": revoked[0], "others": revoked[1:]}, nil
+	}
+	return object{"ending": revoked[0], "others": revoked[1:]}, nil
 }

@@ -11,7 +11,7 @@ func (d *driver) lead(ctx context.Context, client *redlockd.Client, c command) {
 	var workErr error
 	err := client.Lead(ctx, c.Name, c.options(), func(ctx context.Context, lease *redlockd.Lease) error {
 		term := func(ctx context.Context, _ *redlockd.Lease) error {
-			d.emit(c.ID, "leads", event{"token": lease.Token()})
+			d.emit(c.ID, "leads", event{"token": tokenOf(lease)})
 			<-ctx.Done()
 			d.emit(c.ID, "follows", nil)
 			if c.OnLoss == "error" && lease.Err() != nil {

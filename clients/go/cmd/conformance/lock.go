@@ -74,7 +74,7 @@ func (d *driver) hold(ctx context.Context, c command, h *holder) error {
 	if err := d.storeHolder(ctx, c.ID, h); err != nil {
 		return err
 	}
-	d.emit(c.ID, "held", event{"token": h.lease.Token(), "slot": h.lease.Slot()})
+	d.emit(c.ID, "held", event{"token": tokenOf(h.lease), "slot": h.lease.Slot()})
 	select {
 	case err := <-h.result:
 		close(h.watched)
@@ -122,6 +122,15 @@ func (d *driver) useLease(c command) {
 		return
 	}
 	d.emit(c.ID, is, more)
+}
+
+func (d *driver) forceRelease(client *redlockd.Client, c command) {
+	wasHeld, err := client.ForceRelease(context.Background(), c.Name)
+	if err != nil {
+		d.fail(c.ID, err)
+		return
+	}
+	d.emit(c.ID, "forced", event{"was_held": wasHeld})
 }
 
 // storeHolder records a lease, after which its command can no longer be canceled. It returns

@@ -19,6 +19,8 @@ import (
 type driver struct {
 	service service
 	client  *redlockd.Client
+	// settingsErr is the reason that client is nil. Every command then fails with it.
+	settingsErr error
 	// rival is the second client, or nil until a command uses it.
 	rival  *redlockd.Client
 	output *json.Encoder
@@ -44,15 +46,14 @@ func main() {
 
 // runDriver runs commands until the input ends, then cancels all requests and releases all leases.
 func runDriver(service service, input io.Reader, output io.Writer) error {
-	client, err := service.connect()
-	if err != nil {
-		return err
-	}
 	d := &driver{
-		service: service, client: client, output: json.NewEncoder(output),
+		service: service, output: json.NewEncoder(output),
 		holders: make(map[int]*holder), cancels: make(map[int]context.CancelFunc),
 	}
-	defer d.shutdown()
+	d.client, d.settingsErr = service.connect()
+	if d.settingsErr == nil {
+		defer d.shutdown()
+	}
 	return d.read(input)
 }
 
@@ -72,6 +73,10 @@ func (d *driver) read(input io.Reader) error {
 }
 
 func (d *driver) start(c command) error {
+	if d.settingsErr != nil {
+		d.fail(c.ID, d.settingsErr)
+		return nil
+	}
 	client, err := d.clientFor(c)
 	if err != nil {
 		return err
@@ -106,6 +111,8 @@ func (d *driver) start(c command) error {
 		})
 	case "leader":
 		d.run(func() { d.leader(client, c) })
+	case "force_release":
+		d.run(func() { d.forceRelease(client, c) })
 	case "lose", "outage":
 		if err := d.service.simulate(c); err != nil {
 			return err

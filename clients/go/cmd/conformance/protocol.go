@@ -39,6 +39,9 @@ type command struct {
 	OnLoss      string   `json:"on_loss"`
 	Inner       string   `json:"inner"`
 	On          bool     `json:"on"`
+	Counter     bool     `json:"counter"`
+
+	BestEffortToken bool `json:"best_effort_token"`
 }
 
 func (c command) options() redlockd.Options {
@@ -46,12 +49,20 @@ func (c command) options() redlockd.Options {
 		TTL: c.TTL.duration(), Wait: c.Wait.duration(), Owner: c.Owner,
 		Shared: c.Shared, And: c.And, Subtree: c.Subtree, Slots: c.Slots,
 		AtMostEvery: c.AtMostEvery.duration(), AtMostFor: c.AtMostFor.duration(),
-		Notice: c.Notice.duration(), Reason: c.Reason, Reentrant: c.Reentrant,
+		Notice: c.Notice.duration(), Reason: c.Reason, Reentrant: c.Reentrant, BestEffortToken: c.BestEffortToken,
 	}
 }
 
 // event holds the fields of one output line.
 type event map[string]interface{}
+
+// tokenOf returns the value of an event's token field, which is null if the lease has none.
+func tokenOf(lease *redlockd.Lease) interface{} {
+	if !lease.HasToken() {
+		return nil
+	}
+	return lease.Token()
+}
 
 // fail emits the event that corresponds to an error.
 func (d *driver) fail(id int, err error) {

@@ -36,6 +36,8 @@ func (s service) simulate(c command) error {
 		return fmt.Errorf("the command %q needs the test double; set CONFORMANCE_DOUBLE=1", c.Do)
 	case c.Do == "lose":
 		s.double.Lose(c.Name)
+	case c.Counter:
+		s.double.SetCounterUnavailable(c.On)
 	default:
 		s.double.SetUnavailable(c.On)
 	}

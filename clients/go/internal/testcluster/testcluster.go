@@ -40,8 +40,8 @@ func (p Process) Kill() { _ = syscall.Kill(p.Pid, syscall.SIGKILL) }
 // Cluster is a proxy with its nodes and its fencing counter.
 type Cluster struct {
 	Process
-	Nodes []Process
-	fence Process
+	Nodes   []Process
+	Counter Process
 }
 
 // program returns the path of the redlockd binary: $REDLOCKD, or this repository's debug build.
@@ -69,7 +69,7 @@ func Start(t testing.TB, flags ...string) *Cluster {
 		process := Process{URL: "redis://" + found[2]}
 		fmt.Sscan(found[3], &process.Pid)
 		if found[1] == "fence" {
-			cluster.fence = process
+			cluster.Counter = process
 		} else {
 			cluster.Nodes = append(cluster.Nodes, process)
 		}
@@ -83,7 +83,7 @@ func (c *Cluster) AddProxy(t testing.TB, flags ...string) Process {
 	for _, node := range c.Nodes {
 		urls = append(urls, node.URL)
 	}
-	servers := []string{"serve", "--nodes-urls", strings.Join(urls, ","), "--fencing-url", c.fence.URL}
+	servers := []string{"serve", "--nodes-urls", strings.Join(urls, ","), "--fencing-url", c.Counter.URL}
 	return start(t, func(string) {}, append(servers, flags...)...)
 }
 
