@@ -158,6 +158,37 @@ class LockRegistryTest {
   }
 
   @Test
+  void renewalSchedulerLiftsTheBaseLimitOnEveryPath() throws Exception {
+    Duration ttl = Duration.ofSeconds(20);
+    LockOptions base = Await.LONG.atMostFor(ttl);
+    RedlockdLockRegistry renewing = new RedlockdLockRegistry(locks.client(), "app", base);
+    renewing.obtain("earlier").lock();
+    renewing.obtain("earlier, with TTL").lock();
+    renewing.setRenewalTaskScheduler(new ThreadPoolTaskScheduler());
+
+    renewing.renewLock("earlier");
+    renewing.renewLock("earlier, with TTL", ttl);
+    renewing.obtain("a").lock();
+    renewing.obtain("b").lock(ttl);
+    renewing.obtain("c").lockInterruptibly();
+    renewing.obtain("d").tryLock();
+    renewing.obtain("e").tryLock(1, TimeUnit.SECONDS);
+    renewing.obtain("f").tryLock(Duration.ZERO, ttl);
+
+    assertThat(List.of("earlier", "earlier, with TTL", "a", "b", "c", "d", "e", "f"))
+        .allMatch(key -> outlasts(renewing, key, 61));
+  }
+
+  @Test
+  void renewalSchedulerLiftsTheLimitOfHoldUntilReleased() {
+    LockOptions base = Await.LONG.atMostFor(Duration.ofSeconds(20)).holdUntilReleased(true);
+    RedlockdLockRegistry renewing = new RedlockdLockRegistry(locks.client(), "app", base);
+    renewing.setRenewalTaskScheduler(new ThreadPoolTaskScheduler());
+    renewing.obtain("a").lock();
+    assertThat(outlasts(renewing, "a", 61)).isTrue();
+  }
+
+  @Test
   void leaderIsRevokedBeforeItsLostLeaseIsReleased() throws Exception {
     ScriptedProxy proxy = new ScriptedProxy(new InMemoryProxy(InMemoryLimits.DEFAULT_MAX_TTL));
     CompletableFuture<Void> granted = new CompletableFuture<>();

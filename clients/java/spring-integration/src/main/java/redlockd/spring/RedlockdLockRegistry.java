@@ -83,12 +83,14 @@ public final class RedlockdLockRegistry
 
   private final LockClient client;
   private final String registryKey;
-  private final LockOptions options;
 
   private final Map<Holder, Held> locks = new ConcurrentHashMap<>();
 
   /** The lost leases that are unlocked, but not yet released. */
   private final Map<Holder, Lease> lostLeases = new ConcurrentHashMap<>();
+
+  /** The options of a call without a TTL. */
+  private volatile LockOptions options;
 
   private volatile boolean ignoresTtls;
 
@@ -129,7 +131,8 @@ public final class RedlockdLockRegistry
     held.outermost().throwIfLost();
     if (isLimit(held.ttl)) {
       Duration standard = isLimit(options.holdTimeout()) ? options.holdTimeout() : DEFAULT_TTL;
-      held.endAfter(held.ttl.compareTo(standard) > 0 ? held.ttl : standard);
+      Duration ttl = held.ttl.compareTo(standard) > 0 ? held.ttl : standard;
+      held.endAfter(withTtl(ttl).holdTimeout());
     }
   }
 
@@ -143,12 +146,14 @@ public final class RedlockdLockRegistry
   }
 
   /**
-   * Makes the registry ignore the TTLs of later calls, so that a lock does not expire while its
-   * holder is working. The client renews the locks, and the scheduler itself is not used.
+   * Makes later calls ignore their TTLs, and {@code atMostFor} and {@code holdUntilReleased} of the
+   * base options, so that a lock does not expire while its holder is working. The client renews the
+   * locks, and the scheduler itself is not used.
    */
   @Override
   public void setRenewalTaskScheduler(TaskScheduler scheduler) {
     Objects.requireNonNull(scheduler, "scheduler");
+    options = options.atMostFor(LockOptions.FOREVER).holdUntilReleased(false);
     ignoresTtls = true;
   }
 
