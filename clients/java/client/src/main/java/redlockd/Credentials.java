@@ -19,6 +19,11 @@ import java.security.cert.CertificateFactory;
 record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, String serverName) {
   private static final int MAX_FILE_SIZE = 1 << 20;
 
+  /** Returns whether an address without a scheme means https. */
+  boolean hasTls() {
+    return caFile != null || certFile != null;
+  }
+
   ChannelCredentials tls() {
     if ((certFile == null) != (keyFile == null)) {
       throw new InvalidException("a client certificate requires both certFile and keyFile");

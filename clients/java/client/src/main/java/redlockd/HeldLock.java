@@ -385,6 +385,15 @@ final class HeldLock {
         "reentrant: this thread holds "
             + grant.name()
             + " with other values of shared, subtree, slots or and; release that lease first");
+    if (!inner.bestEffortToken) {
+      require(
+          grant.hasToken(),
+          "reentrant: this thread holds "
+              + grant.name()
+              + " without a fencing token; set bestEffortToken in both calls or in neither");
+      // An extension can replace the grant, and must then get a token too.
+      options = options.bestEffortToken(false);
+    }
     handles++;
     return true;
   }
@@ -463,7 +472,10 @@ final class HeldLock {
   private CompletableFuture<Boolean> releaseWithLongerHold(Proxy proxy, long end, long until) {
     Duration rest = Duration.ofNanos(Math.max(1, until - LeaseClock.now()));
     LockOptions longer =
-        LockOptions.defaults().ttl(Duration.ofNanos(options.ttl)).atMostEvery(rest);
+        LockOptions.defaults()
+            .ttl(Duration.ofNanos(options.ttl))
+            .atMostEvery(rest)
+            .bestEffortToken(true);
     return new Acquisition(ring, lastAcquire, longer)
         .start()
         .thenCompose(next -> ring.release(next.proxy(), next.lockId(), next.expiry(), until, until))

@@ -30,6 +30,8 @@ final class HostResolver extends NameResolver.Factory {
     InetAddress[] lookUp(String host) throws IOException;
   }
 
+  final ClusterGuard cluster;
+
   private final Dns dns;
 
   /** The resolvers of all the client's proxies. */
@@ -45,14 +47,46 @@ final class HostResolver extends NameResolver.Factory {
 
   private volatile List<EquivalentAddressGroup> lastAnswer;
 
-  HostResolver(Dns dns, List<HostResolver> all) {
+  /** The answer that a channel has received last, or null. */
+  private volatile List<EquivalentAddressGroup> usedAnswer;
+
+  /** Whether the last answer came from DNS, and not from the address itself or an HTTP proxy. */
+  private volatile boolean canBeOutdated;
+
+  HostResolver(Dns dns, List<HostResolver> all, ClusterGuard cluster) {
     this.dns = dns;
     this.all = all;
+    this.cluster = cluster;
   }
 
-  /** Returns whether connections are waiting for DNS, because there has been no answer yet. */
-  synchronized boolean awaitsFirstAnswer() {
-    return lastAnswer == null && lookup != null && !lookup.isDone();
+  /** Returns whether new connections are waiting for DNS, because they have no answer to use. */
+  synchronized boolean awaitsAnswer() {
+    return fallback() == null && lookup != null && !lookup.isDone();
+  }
+
+  /**
+   * Returns the earlier answer that a channel may use, or null. A client without a response knows
+   * no cluster ID that could protect it. A slow answer must still serve one attempt, or that client
+   * would never connect.
+   */
+  private List<EquivalentAddressGroup> fallback() {
+    return cluster.hasResponse() || lastAnswer != usedAnswer ? lastAnswer : null;
+  }
+
+  /**
+   * Returns the cluster IDs that a new connection must name, or an empty string. Even a new lookup
+   * can come from the JVM's cache, and gRPC reconnects without one.
+   */
+  String expectedClusterIds() {
+    return canBeOutdated ? cluster.expectedIds() : "";
+  }
+
+  /** Records that a proxy has other cluster IDs, and starts a lookup that may confirm them. */
+  synchronized void onRefused(SocketAddress proxy, String clusterIds) {
+    if (canBeOutdated && proxy instanceof InetSocketAddress socket) {
+      cluster.onRefused(socket.getAddress(), clusterIds);
+      startLookup();
+    }
   }
 
   /** Starts a lookup, so that a failover during a later DNS outage finds an answer. */
@@ -64,7 +98,7 @@ final class HostResolver extends NameResolver.Factory {
 
   private synchronized CompletableFuture<List<EquivalentAddressGroup>> resolve() {
     CompletableFuture<List<EquivalentAddressGroup>> answer = startLookup();
-    List<EquivalentAddressGroup> previous = lastAnswer;
+    List<EquivalentAddressGroup> previous = fallback();
     if (previous == null) {
       return answer;
     }
@@ -94,11 +128,14 @@ final class HostResolver extends NameResolver.Factory {
 
   private Stream<SocketAddress> findAddresses() throws IOException {
     SocketAddress throughHttpProxy = httpProxies.proxyFor(target);
+    canBeOutdated = throughHttpProxy == null && !Address.isFixed(target.getHostString());
     if (throughHttpProxy != null) {
       return Stream.of(throughHttpProxy);
     }
-    return Stream.of(dns.lookUp(target.getHostString()))
-        .map(ip -> new InetSocketAddress(ip, target.getPort()));
+
+    List<InetAddress> ips = List.of(dns.lookUp(target.getHostString()));
+    cluster.onAnswer(ips);
+    return ips.stream().map(ip -> new InetSocketAddress(ip, target.getPort()));
   }
 
   @Override
@@ -150,6 +187,7 @@ final class HostResolver extends NameResolver.Factory {
         return;
       }
       if (error == null) {
+        usedAnswer = addresses;
         listener.onResult(
             ResolutionResult.newBuilder()
                 .setAddressesOrError(StatusOr.fromValue(addresses))

@@ -63,6 +63,14 @@ public final class InMemoryLocks implements AutoCloseable {
     proxy.setAvailable(isAvailable);
   }
 
+  /**
+   * Simulates an outage of the counter server, or ends it. During the outage, locks are granted
+   * only with {@link LockOptions#bestEffortToken}, and have no fencing token.
+   */
+  public void setCounterAvailable(boolean isAvailable) {
+    proxy.setCounterAvailable(isAvailable);
+  }
+
   /** Returns whether a lease or a minimum hold covers the name. */
   public boolean isLocked(String name) {
     return proxy.isLocked(name);

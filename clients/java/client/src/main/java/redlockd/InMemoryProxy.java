@@ -73,7 +73,7 @@ final class InMemoryProxy implements Transport {
     } else if (request instanceof GetRequest get) {
       return table.get(get.getName());
     } else if (request instanceof RevokeRequest revoke) {
-      return table.revoke(revoke.getName());
+      return table.revoke(revoke);
     }
     return Int32Value.getDefaultInstance();
   }
@@ -122,6 +122,10 @@ final class InMemoryProxy implements Transport {
 
   synchronized int waiters() {
     return queue.size();
+  }
+
+  synchronized void setCounterAvailable(boolean value) {
+    table.isCounterAvailable = value;
   }
 
   synchronized void setAvailable(boolean value) {

@@ -16,7 +16,9 @@ import java.util.concurrent.CompletableFuture;
 import redlock.v1.Lock.AcquireRequest;
 import redlock.v1.Lock.AcquireResponse;
 import redlock.v1.Lock.Contended;
+import redlock.v1.Lock.TokenRequirement;
 import redlockd.InMemoryTable.Entry;
+import redlockd.Transport.NotSentException;
 
 /** The wait queue of the test double. {@link InMemoryProxy} serializes the calls. */
 final class InMemoryQueue {
@@ -24,6 +26,11 @@ final class InMemoryQueue {
    * The retry hint for a key that a waiter blocks, or that {@link InMemoryLocks#hold} has locked.
    */
   private static final long DEFAULT_RETRY_DELAY = 10 * MILLISECOND;
+
+  private static final Status NO_TOKEN =
+      Status.UNAVAILABLE.withDescription(
+          "the test simulates an outage of the counter server. Use TOKEN_REQUIREMENT_BEST_EFFORT if"
+              + " a lock without a token is acceptable");
 
   /** An Acquire call. It has left the queue if its response is done, such as by a cancellation. */
   private record Waiter(
@@ -72,7 +79,7 @@ final class InMemoryQueue {
     Waiter waiter = new Waiter(request, LeaseClock.now(), new CompletableFuture<>());
     Optional<Entry> replacement = table.replace(request);
     if (replacement.isPresent()) {
-      waiter.grant(replacement.get(), waiter.receivedAt);
+      grant(waiter, replacement.get(), waiter.receivedAt);
     } else if (request.getAbandon()) {
       waiter.response.complete(
           AcquireResponse.newBuilder().setContended(Contended.getDefaultInstance()).build());
@@ -81,6 +88,18 @@ final class InMemoryQueue {
       waiters.sort(Comparator.comparingLong(Waiter::arrival));
     }
     return waiter.response;
+  }
+
+  /** Grants a new entry, or releases it like a proxy if its required token is missing. */
+  private void grant(Waiter waiter, Entry entry, long now) {
+    boolean requiresToken =
+        waiter.request.getToken() != TokenRequirement.TOKEN_REQUIREMENT_BEST_EFFORT;
+    if (requiresToken && !table.isCounterAvailable) {
+      table.discard(entry);
+      waiter.response.completeExceptionally(new NotSentException(NO_TOKEN));
+    } else {
+      waiter.grant(entry, now);
+    }
   }
 
   void failAll(RuntimeException error) {
@@ -115,7 +134,7 @@ final class InMemoryQueue {
     for (int slot = 0; slot < Math.max(1, request.getSlots()); slot++) {
       Conflict conflict = findConflict(InMemoryKeys.of(request, slot), reserved);
       if (conflict == null) {
-        waiter.grant(table.add(request, slot), now);
+        grant(waiter, table.add(request, slot), now);
         return;
       }
       conflicts.add(conflict);

@@ -4,6 +4,7 @@ import static redlockd.Durations.FOREVER;
 import static redlockd.Durations.nanos;
 import static redlockd.Durations.proto;
 
+import io.grpc.Status;
 import java.util.Comparator;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -18,6 +19,7 @@ import redlock.v1.Lock.Granted;
 import redlock.v1.Lock.Holder;
 import redlock.v1.Lock.LockMode;
 import redlock.v1.Lock.Lost;
+import redlock.v1.Lock.NoToken;
 import redlock.v1.Lock.NotHeld;
 import redlock.v1.Lock.ReleaseOutcome;
 import redlock.v1.Lock.ReleaseRequest;
@@ -26,7 +28,7 @@ import redlock.v1.Lock.RenewRequest;
 import redlock.v1.Lock.RenewResponse;
 import redlock.v1.Lock.Renewed;
 import redlock.v1.Lock.StillHeld;
-import redlock.v1.Operator.Deleted;
+import redlock.v1.Operator.RevokeRequest;
 import redlock.v1.Operator.RevokeResponse;
 
 /** The leases and holds of the test double. {@link InMemoryProxy} serializes the calls. */
@@ -43,12 +45,18 @@ final class InMemoryTable {
     private final List<String> names;
     private final Map<String, Boolean> keys;
     private final int slot;
+    private final String leaseId;
+
+    /** The fencing token, or 0 if there is none. */
     private final long token;
 
-    private Entry(AcquireRequest request, int slot, long token) {
+    private boolean isRevoked;
+
+    private Entry(AcquireRequest request, int slot, long number, boolean hasToken) {
       this.request = request;
       this.slot = slot;
-      this.token = token;
+      leaseId = "%016x".formatted(number);
+      token = hasToken ? number : 0;
       names = InMemoryKeys.names(request, slot);
       keys = InMemoryKeys.of(request, slot);
     }
@@ -62,18 +70,21 @@ final class InMemoryTable {
     /** Returns the response that grants this lease, without its {@code served_for}. */
     Granted.Builder granted() {
       Granted.Builder granted =
-          Granted.newBuilder()
-              .setLockId(lockId)
-              .setFencingToken(token)
-              .setSlot(slot)
-              .setValidity(request.getTtl());
+          Granted.newBuilder().setLockId(lockId).setSlot(slot).setValidity(request.getTtl());
+      if (token == 0) {
+        granted.setNoToken(NoToken.getDefaultInstance());
+      } else {
+        granted.setFencingToken(token);
+      }
       return request.hasHoldFor() ? granted.setHoldFor(request.getHoldFor()) : granted;
     }
   }
 
   private final Map<String, Entry> entries = new LinkedHashMap<>();
   private final long maxTtl;
-  private long lastToken;
+  private long grants;
+
+  boolean isCounterAvailable = true;
 
   InMemoryTable(long maxTtl) {
     this.maxTtl = maxTtl;
@@ -96,7 +107,7 @@ final class InMemoryTable {
   }
 
   Entry add(AcquireRequest request, int slot) {
-    Entry entry = new Entry(request, slot, ++lastToken);
+    Entry entry = new Entry(request, slot, ++grants, isCounterAvailable);
     entry.expiry =
         LeaseClock.now() + Math.max(nanos(request.getTtl()), nanos(request.getHoldFor()));
     entries.put(entry.lockId, entry);
@@ -113,6 +124,10 @@ final class InMemoryTable {
                         && entry.request.getRequestId().equals(request.getRequestId()))
             .findAny();
     return earlier.map(entry -> add(request, entries.remove(entry.lockId).slot));
+  }
+
+  void discard(Entry entry) {
+    entries.remove(entry.lockId);
   }
 
   /** Adds an exclusive lease that never expires. */
@@ -134,6 +149,11 @@ final class InMemoryTable {
     Entry entry = lease(request.getLockId());
     if (entry == null) {
       return RenewResponse.newBuilder().setLost(Lost.getDefaultInstance()).build();
+    }
+    if (entry.isRevoked) {
+      Lost.Builder lost =
+          Lost.newBuilder().setRevoked(true).setValidity(proto(entry.expiry - LeaseClock.now()));
+      return RenewResponse.newBuilder().setLost(lost).build();
     }
     if (request.getDowngrade()) {
       InMemoryLimits.require(
@@ -165,12 +185,16 @@ final class InMemoryTable {
 
   CheckResponse check(String lockId) {
     Entry entry = lease(lockId);
-    if (entry == null) {
+    if (entry == null || entry.isRevoked) {
       return CheckResponse.newBuilder().setNotHeld(NotHeld.getDefaultInstance()).build();
     }
-    return CheckResponse.newBuilder()
-        .setHeld(StillHeld.newBuilder().setName(entry.names.get(0)).setFencingToken(entry.token))
-        .build();
+    StillHeld.Builder held = StillHeld.newBuilder().setName(entry.names.get(0));
+    if (entry.token == 0) {
+      held.setNoToken(NoToken.getDefaultInstance());
+    } else {
+      held.setFencingToken(entry.token);
+    }
+    return CheckResponse.newBuilder().setHeld(held).build();
   }
 
   GetResponse get(String name) {
@@ -182,11 +206,33 @@ final class InMemoryTable {
     return response.build();
   }
 
-  RevokeResponse revoke(String name) {
-    InMemoryLimits.checkName(name);
-    return entries.values().removeIf(entry -> entry.keys.containsKey(name))
-        ? RevokeResponse.newBuilder().setDeleted(Deleted.getDefaultInstance()).build()
-        : RevokeResponse.newBuilder().setFree(Free.getDefaultInstance()).build();
+  RevokeResponse revoke(RevokeRequest request) {
+    InMemoryLimits.checkName(request.getName());
+    List<Entry> holders =
+        entries.values().stream().filter(held -> held.keys.containsKey(request.getName())).toList();
+    if (holders.isEmpty()) {
+      return RevokeResponse.newBuilder().setFree(Free.getDefaultInstance()).build();
+    }
+
+    String only = request.getIfLease();
+    List<Entry> revoked =
+        holders.stream().filter(held -> only.isEmpty() || only.equals(held.leaseId)).toList();
+    if (revoked.isEmpty()) {
+      throw Status.FAILED_PRECONDITION
+          .withDescription("another lease holds the lock")
+          .asRuntimeException();
+    }
+
+    revoked.forEach(entry -> entry.isRevoked = true);
+    RevokeResponse.Builder response = RevokeResponse.newBuilder();
+    revoked.stream().skip(1).forEach(entry -> response.addOthersBuilder().setLease(entry.leaseId));
+    if (request.getNow()) {
+      entries.values().removeAll(revoked);
+      response.getDeletedBuilder().setLease(revoked.get(0).leaseId);
+    } else {
+      response.getEndingBuilder().setLease(revoked.get(0).leaseId);
+    }
+    return response.build();
   }
 
   /** Removes all entries that cover a name or one of its slots, and returns their lock IDs. */

@@ -43,9 +43,26 @@ public final class Lease implements AutoCloseable {
   /**
    * Returns the fencing token. Send it with every access to the protected resource, which should
    * reject tokens below the highest that it has seen.
+   *
+   * @throws InvalidException if the lease has no token; see {@link #hasToken}
    */
   public long token() {
-    return held.grant.token();
+    Grant grant = held.grant;
+    if (!grant.hasToken()) {
+      throw new InvalidException(
+          "the lease of "
+              + Text.sanitize(name())
+              + " has no fencing token; check hasToken, or acquire it without bestEffortToken");
+    }
+    return grant.token();
+  }
+
+  /**
+   * Returns whether the lease has a fencing token. Only a lease that was acquired with {@link
+   * LockOptions#bestEffortToken} can lack one, also after {@link LockClient#attach}.
+   */
+  public boolean hasToken() {
+    return held.grant.hasToken();
   }
 
   /** Returns the zero-based index of the slot that the lease holds. */

@@ -17,6 +17,7 @@ import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BiConsumer;
 import java.util.function.Function;
 import java.util.function.Supplier;
@@ -179,13 +180,13 @@ public final class LockClient implements AutoCloseable {
    * two holders until then. To release a lock safely in another process, use {@link Lease#detach}.
    *
    * @return whether the call ended a lease or an {@code atMostEvery} period
-   * @throws UnavailableException also if the response is lost. The lock may then be free, and a
-   *     second call could end the next holder's lease.
+   * @throws UnavailableException also if a response is lost. The call may then still revoke a
+   *     lease, even a later one, but it cannot free a later holder's lock.
    */
   public boolean forceRelease(String name) throws InterruptedException {
     LockOptions.checkName("name", name);
     throwIfInterrupted();
-    return EventLoop.get(loop.submit(() -> ring.revokeNow(name)));
+    return EventLoop.get(loop.submit(new ForcedRelease(ring, name)::start));
   }
 
   /**
@@ -466,6 +467,9 @@ public final class LockClient implements AutoCloseable {
      * Sets the proxies, nearest first. An address is {@code http://host:port}, {@code
      * https://host:port}, {@code unix:/path} or {@code host:port}. A string may list several,
      * separated by commas. The default is {@code http://127.0.0.1:50051}.
+     *
+     * <p>{@code host:port} means https if {@link #caFile} or {@link #certFile} is set, and
+     * otherwise http. With only a {@link #tokenFile}, it must be a loopback address.
      */
     public Builder servers(String... addresses) {
       require(
@@ -527,16 +531,17 @@ public final class LockClient implements AutoCloseable {
 
     /** Creates a client that looks up the proxies' hosts with the given function. */
     LockClient buildWith(HostResolver.Dns dns) {
-      List<Address> addresses = Address.parseList(servers);
       Credentials credentials = new Credentials(caFile, certFile, keyFile, tokenFile, serverName);
+      final List<Address> addresses = Address.parseList(servers, credentials);
       // Read all files once, to report errors that would make every call fail.
       credentials.tls();
       credentials.token();
       EventLoop loop = new EventLoop();
       List<Proxy> proxies = new ArrayList<>();
       List<HostResolver> resolvers = new ArrayList<>();
+      AtomicReference<String> clusterIds = new AtomicReference<>();
       for (Address address : addresses) {
-        HostResolver resolver = new HostResolver(dns, resolvers);
+        HostResolver resolver = new HostResolver(dns, resolvers, new ClusterGuard(clusterIds));
         resolvers.add(resolver);
         Supplier<Transport> connect = () -> new GrpcTransport(address, credentials, resolver, loop);
         proxies.add(new Proxy(address.text(), loop, connect));

@@ -36,6 +36,7 @@ public final class LockOptions implements Cloneable {
   boolean interruptOnLoss;
   boolean holdUntilReleased;
   boolean repeat;
+  boolean bestEffortToken;
   private long notice = -1;
 
   private LockOptions() {}
@@ -139,6 +140,15 @@ public final class LockOptions implements Cloneable {
   /** Makes {@link LockClient#lead} compete again after its work has returned normally. */
   public LockOptions repeat(boolean value) {
     return with(copy -> copy.repeat = value);
+  }
+
+  /**
+   * Accepts a lock without a fencing token while none can be issued, as during an outage of the
+   * counter server. See {@link Lease#hasToken}. Such a holder never fences its predecessor, so do
+   * not set this for a name whose other holders rely on their tokens. The default is false.
+   */
+  public LockOptions bestEffortToken(boolean value) {
+    return with(copy -> copy.bestEffortToken = value);
   }
 
   /** Returns the duration that {@link #waitFor} has set. */

@@ -31,6 +31,7 @@ import redlock.v1.Lock.ReleaseRequest;
 import redlock.v1.Lock.RenewBatchRequest;
 import redlock.v1.Lock.RenewFailed;
 import redlock.v1.Lock.RenewRequest;
+import redlock.v1.Lock.TokenRequirement;
 import redlock.v1.LockServiceGrpc;
 
 /** Single calls to one proxy. Methods and their futures run on the event loop. */
@@ -268,6 +269,7 @@ final class Proxy {
       }
     }
     text = transport.redact(text);
+    text = text.replace(TokenRequirement.TOKEN_REQUIREMENT_BEST_EFFORT.name(), "bestEffortToken");
     List<Any> details = details(status, Status.trailersFromThrowable(error));
     boolean hadNoEffect = hadNoEffect(error, status);
     return switch (status.getCode()) {

@@ -14,8 +14,6 @@ import redlock.v1.Lock.ReleaseResponse;
 import redlock.v1.Lock.RenewRequest;
 import redlock.v1.Lock.RenewResponse;
 import redlock.v1.LockServiceGrpc;
-import redlock.v1.Operator.RevokeRequest;
-import redlock.v1.OperatorServiceGrpc;
 import redlockd.Proxy.Reply;
 
 /** Calls that fail over between a client's proxies. Methods run on the event loop. */
@@ -64,22 +62,23 @@ final class ProxyRing {
     return new RetriedCall<>(method, request, hasOutcome, deadline).send(first);
   }
 
+  /**
+   * Works like {@code call}, but fails after the first attempt that may have taken effect. The
+   * proxy of that attempt stays the preferred one.
+   */
+  <Q extends Message, R> CompletableFuture<Reply<R>> callAtMostOnce(
+      MethodDescriptor<Q, R> method, Q request, Predicate<R> hasOutcome) {
+    long deadline = LeaseClock.now() + RETRY_TIMEOUT;
+    RetriedCall<Q, R> call = new RetriedCall<>(method, () -> request, hasOutcome, deadline);
+    call.isRepeatable = false;
+    return call.send(preferred);
+  }
+
   CompletableFuture<Reply<RenewResponse>> renew(RenewRequest request) {
     return call(
         LockServiceGrpc.getRenewMethod(),
         request,
         response -> response.hasRenewed() || response.hasLost());
-  }
-
-  /** Deletes the leases on a name. The result is false if there were none. */
-  CompletableFuture<Boolean> revokeNow(String name) {
-    RevokeRequest request =
-        RevokeRequest.newBuilder().setName(name).setReason("released by name").setNow(true).build();
-    return call(
-            OperatorServiceGrpc.getRevokeMethod(),
-            request,
-            response -> response.hasDeleted() || response.hasFree())
-        .thenApply(reply -> reply.response().hasDeleted());
   }
 
   /** Releases a lease that no caller has received. */
@@ -144,6 +143,9 @@ final class ProxyRing {
     private final ProxyErrors errors = new ProxyErrors();
     private final CompletableFuture<Reply<R>> result = new CompletableFuture<>();
 
+    /** Whether to retry after an attempt that may have taken effect. */
+    private boolean isRepeatable = true;
+
     /** Whether an attempt that failed may have taken effect. */
     private boolean isInDoubt;
 
@@ -176,18 +178,18 @@ final class ProxyRing {
       return result;
     }
 
-    /** Returns false for a Revoke that may have run, whose retry could end the next lease. */
-    private boolean isSafeToRetry(UnavailableException error) {
-      return error.hadNoEffect || !(request.get() instanceof RevokeRequest);
-    }
-
     private void retry(Proxy failed, UnavailableException error) {
       isInDoubt |= !error.hadNoEffect;
       long delay = errors.add(failed, error);
+      if (!error.hadNoEffect && !isRepeatable) {
+        result.completeExceptionally(error);
+        return;
+      }
+
       Proxy next = skip(failed);
       if (isClosed) {
         result.completeExceptionally(UnavailableException.closed());
-      } else if (LeaseClock.now() + delay >= deadline || !isSafeToRetry(error)) {
+      } else if (LeaseClock.now() + delay >= deadline) {
         result.completeExceptionally(new UnavailableException(errors.toString()));
       } else {
         loop.executeAfter(delay, () -> send(next));

@@ -7,7 +7,7 @@ import java.util.concurrent.CompletableFuture;
 
 /** A connection to one proxy, or a substitute for one. */
 interface Transport {
-  /** The failure of a call whose request never left the client. */
+  /** The failure of a call whose request never left the client, or reached another cluster. */
   final class NotSentException extends StatusRuntimeException {
     private static final long serialVersionUID = 1;
 

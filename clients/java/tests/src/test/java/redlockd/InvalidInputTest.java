@@ -14,6 +14,8 @@ import org.junit.jupiter.api.io.TempDir;
 
 /** Invalid options and settings fail before any request, with the option's name. */
 class InvalidInputTest {
+  private static final Credentials NONE = new Credentials(null, null, null, null, null);
+
   private static void assertInvalid(String option, ThrowingCallable call) {
     assertThatThrownBy(call)
         .isInstanceOf(InvalidException.class)
@@ -57,12 +59,33 @@ class InvalidInputTest {
 
   @Test
   void parsesAddresses() {
-    assertThat(Address.parseList("my_proxy:1, https://[::1]/ ,unix:///run/socket"))
+    assertThat(Address.parseList("my_proxy:1, https://[::1]/ ,unix:///run/socket", NONE))
         .extracting(Address::target)
         .containsExactly("dns:///my_proxy:1", "dns:///%5B::1%5D:443", "unix:///run/socket");
     for (String list :
         List.of("", "redis://a", "http://a/b", "a:99999", "unix:a", "http://a:secret,b@c")) {
-      assertInvalid("servers", () -> Address.parseList(list));
+      assertInvalid("servers", () -> Address.parseList(list, NONE));
+    }
+  }
+
+  @Test
+  void bareAddressNeverSendsTokenToAnotherHostInPlaintext() {
+    Path file = Path.of("file");
+    for (Credentials tls :
+        List.of(
+            new Credentials(file, null, null, file, null),
+            new Credentials(null, file, file, null, null))) {
+      assertThat(Address.parseList("a.invalid:1,localhost,http://a.invalid:1,unix:/socket", tls))
+          .extracting(Address::isTls)
+          .containsExactly(true, true, false, false);
+    }
+
+    Credentials token = new Credentials(null, null, null, file, null);
+    assertThat(Address.parseList("LocalHost:1,127.0.0.2:1,[::1]:1,http://a.invalid,unix:/a", token))
+        .noneMatch(Address::isTls);
+    for (String list :
+        List.of("a.invalid:1", "my_proxy", "192.0.2.1:1", "127.0.0.1.invalid", "localhost,[::2]")) {
+      assertInvalid("write https://", () -> Address.parseList(list, token));
     }
   }
 

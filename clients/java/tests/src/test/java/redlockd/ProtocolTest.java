@@ -61,23 +61,6 @@ class ProtocolTest {
   }
 
   @Test
-  void forceReleaseFailsOverUnlessItMayHaveRun() throws Exception {
-    locks.hold("a", "other");
-    first.reject = request -> ScriptedProxy.brokenConnection();
-    assertThatThrownBy(() -> client.forceRelease("a")).isInstanceOf(UnavailableException.class);
-    assertThat(second.requests(Object.class)).isEmpty();
-
-    first.reject = request -> null;
-    second.reject = request -> ScriptedProxy.noQuorum();
-    assertThatThrownBy(() -> client.forceRelease("a")).isInstanceOf(UnavailableException.class);
-
-    first.reject = request -> Status.RESOURCE_EXHAUSTED.asRuntimeException();
-    second.reject = request -> null;
-    assertThat(client.forceRelease("a")).isTrue();
-    assertThat(second.requests(Object.class)).hasSize(2);
-  }
-
-  @Test
   void splitsLongWaitsAtOneProxy() throws Exception {
     locks.hold("a", "other");
     // End the first request early, as its timeout would.

@@ -13,6 +13,7 @@ import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
+import java.util.concurrent.atomic.AtomicReference;
 
 /** Three real nodes and a proxy, which all tests of the JVM share. */
 final class TestCluster {
@@ -60,8 +61,10 @@ final class TestCluster {
 
   static Transport transport(String address) {
     Credentials none = new Credentials(null, null, null, null, null);
-    HostResolver resolver = new HostResolver(InetAddress::getAllByName, List.of());
-    return new GrpcTransport(Address.parseList(address).get(0), none, resolver, new EventLoop());
+    ClusterGuard cluster = new ClusterGuard(new AtomicReference<>());
+    HostResolver resolver = new HostResolver(InetAddress::getAllByName, List.of(), cluster);
+    return new GrpcTransport(
+        Address.parseList(address, none).get(0), none, resolver, new EventLoop());
   }
 
   /** Returns the URL of one Redis server. */

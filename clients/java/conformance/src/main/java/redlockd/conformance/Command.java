@@ -57,6 +57,7 @@ record Command(JsonObject fields) {
             case "shared" -> options.shared(flag(key));
             case "subtree" -> options.subtree(flag(key));
             case "reentrant" -> options.reentrant(flag(key));
+            case "best_effort_token" -> options.bestEffortToken(flag(key));
             case "slots" -> options.slots(field.getValue().getAsInt());
             case "and" -> options.and(texts(field.getValue()));
             default -> options;

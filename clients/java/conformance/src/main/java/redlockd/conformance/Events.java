@@ -9,6 +9,7 @@ import java.util.LinkedHashMap;
 import java.util.Map;
 import redlockd.ContendedException;
 import redlockd.InvalidException;
+import redlockd.Lease;
 import redlockd.LostException;
 import redlockd.NotAllowedException;
 import redlockd.RedlockdException;
@@ -30,6 +31,11 @@ final class Events {
       event.put(fields[i], fields[i + 1]);
     }
     OUTPUT.println(GSON.toJson(event));
+  }
+
+  /** Returns the value of an event's token field, which is null if the lease has none. */
+  static Long tokenOf(Lease lease) {
+    return lease.hasToken() ? lease.token() : null;
   }
 
   static void emitError(long id, RedlockdException error) {

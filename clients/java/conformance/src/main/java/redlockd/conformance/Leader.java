@@ -40,7 +40,7 @@ record Leader(LockClient client, Command command) {
   }
 
   private Void leadUntilLoss(Lease lease, Lease watched) throws InterruptedException {
-    emit(command.id(), "leads", "token", lease.token());
+    emit(command.id(), "leads", "token", Events.tokenOf(lease));
     CountDownLatch loss = new CountDownLatch(1);
     // The loss of the leader's own lease arrives as an interrupt.
     if (watched != lease) {

@@ -7,6 +7,7 @@ import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
+import java.security.Security;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
@@ -14,7 +15,9 @@ import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.function.Consumer;
 import redlockd.InMemoryLocks;
+import redlockd.InvalidException;
 import redlockd.Lease;
 import redlockd.LockClient;
 import redlockd.RedlockdException;
@@ -41,14 +44,28 @@ public final class Main {
 
   /** Runs commands until standard input closes. */
   public static void main(String[] arguments) throws IOException, InterruptedException {
+    // The README recommends these settings.
+    Security.setProperty("networkaddress.cache.ttl", "1");
+    Security.setProperty("networkaddress.cache.negative.ttl", "1");
     loadClasses();
-    Main driver = new Main();
+
+    Main driver;
+    try {
+      driver = new Main();
+    } catch (InvalidException settings) {
+      readCommands(command -> Events.emitError(command.id(), settings));
+      return;
+    }
+    readCommands(driver::start);
+    driver.finish();
+  }
+
+  private static void readCommands(Consumer<Command> start) throws IOException {
     BufferedReader input =
         new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
     for (String line = input.readLine(); line != null; line = input.readLine()) {
-      driver.start(new Command(JsonParser.parseString(line).getAsJsonObject()));
+      start.accept(new Command(JsonParser.parseString(line).getAsJsonObject()));
     }
-    driver.finish();
   }
 
   /**
@@ -125,6 +142,8 @@ public final class Main {
       case "lead" -> new Leader(clientFor(command), command).run();
       case "leader" ->
           emit(id, "leader", "owner", clientFor(command).leader(command.name()).orElse(null));
+      case "force_release" ->
+          emit(id, "forced", "was_held", clientFor(command).forceRelease(command.name()));
       case "block" -> {
         Thread.sleep(command.number("for"));
         emit(id, "done");
@@ -134,7 +153,11 @@ public final class Main {
         emit(id, "done");
       }
       case "outage" -> {
-        memory.setAvailable(!command.flag("on"));
+        if (command.flag("counter")) {
+          memory.setCounterAvailable(!command.flag("on"));
+        } else {
+          memory.setAvailable(!command.flag("on"));
+        }
         emit(id, "done");
       }
       case "close" -> {
@@ -242,7 +265,7 @@ public final class Main {
     long id = command.id();
     Held held = new Held(lease, clientFor(command), new CompletableFuture<>());
     leases.put(id, held);
-    emit(id, "held", "token", lease.token(), "slot", lease.slot());
+    emit(id, "held", "token", Events.tokenOf(lease), "slot", lease.slot());
     lease
         .lost()
         .thenAccept(

@@ -25,6 +25,9 @@ import redlockd.RedlockdException;
  * {@link LockOptions#atMostFor} with {@link LockOptions#holdUntilReleased}. No other instance
  * therefore starts a job until it has ended or {@code lockAtMostFor} has passed.
  *
+ * <p>ShedLock passes no fencing token to a job, so the provider always sets {@link
+ * LockOptions#bestEffortToken}.
+ *
  * <p>A job is skipped only if its lock is held. Every other failure is an exception. That includes
  * a grant that arrives so late that another instance may have run the same firing.
  */
@@ -61,7 +64,7 @@ public final class RedlockdLockProvider implements ExtensibleLockProvider {
       LockClient client, String prefix, LockOptions options, boolean recoversFast) {
     this.client = Objects.requireNonNull(client, "client");
     this.prefix = Objects.requireNonNull(prefix, "prefix");
-    this.options = Objects.requireNonNull(options, "options");
+    this.options = Objects.requireNonNull(options, "options").bestEffortToken(true);
     this.recoversFast = recoversFast;
   }
 
