@@ -166,12 +166,6 @@ export interface ClientOptions {
 }
 
 /**
- * A marker for work that is passed in place of the options. Together with the `unused` parameter, it
- * lets a subclass or stub of `Client` declare only the form of a method that has options.
- */
-type NoOptions = { ttl?: never };
-
-/**
  * A lock client. One instance is enough for a program. All its leases are renewed by one worker
  * thread, which does not prevent the process from exiting.
  */
@@ -199,7 +193,7 @@ export class Client implements AsyncDisposable {
   attach(lockId: string, options?: AttachOptions): Promise<Lease>;
 
   /** Runs `work` under a lock with the default options. */
-  using<Result>(name: string, work: ((lock: Lease) => Result | Promise<Result>) & NoOptions, ...unused: never[]): Promise<Result>;
+  using<Result>(name: string, work: (lock: Lease) => Result | Promise<Result>): Promise<Result>;
   /**
    * Runs `work` while holding a lock and resolves to its result. Rejects with the error from
    * `work`, or else with `Lost` if the lease was lost before `work` finished. That includes a loss
@@ -210,8 +204,7 @@ export class Client implements AsyncDisposable {
   /** Wraps `work` in a lock with the default options. */
   wrap<Args extends unknown[], Result>(
     name: string | ((...args: Args) => string),
-    work: ((lock: Lease, ...args: Args) => Result | Promise<Result>) & NoOptions,
-    ...unused: never[],
+    work: (lock: Lease, ...args: Args) => Result | Promise<Result>,
   ): (...args: Args) => Promise<Result>;
   /**
    * Returns a function that runs `work` as `using` does. `work` receives the lease and then the
@@ -224,7 +217,7 @@ export class Client implements AsyncDisposable {
   ): (...args: Args) => Promise<Result>;
 
   /** Takes part in a leader election with the default options. */
-  lead(name: string, work: ((lock: Lease) => unknown) & NoOptions, ...unused: never[]): Promise<void>;
+  lead(name: string, work: (lock: Lease) => unknown): Promise<void>;
   /**
    * Runs `work` each time that this program becomes the leader by acquiring the lock. The client
    * waits for the lock again when `work` returns, and when it fails with any error after the lease

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Contended, Invalid, Lost } from "../index.js";
-import { Conformance, Program, client, failure, mock, until } from "./support.js";
+import { Conformance, client, failure, mock, until } from "./support.js";
 import { cluster } from "./cluster.js";
 
 /** The TTL of a lease that a test outlasts. It leaves over 3 s for each renewal. */
@@ -22,11 +22,6 @@ test("with three nodes and two proxies", async (t) => {
     const response = await fetch(proxies[0].url + path, request);
     return { http: response.status, json: await response.json() };
   };
-
-  await t.test("a program written for commit 04e3ea4 still works", async () => {
-    const file = new URL("compatibility/commit-04e3ea4.js", import.meta.url).pathname;
-    assert.equal(await new Program(t, process.execPath, [file], { REDLOCKD_SERVER: proxies[0].url }).ended, 0);
-  });
 
   // These tests mostly wait, so they run together.
   await t.test("past the first TTL", { concurrency: true }, (t) => Promise.all([
