@@ -56,6 +56,19 @@ export interface LockOptions {
   signal?: AbortSignal;
 }
 
+/** The option that makes the fencing token optional. Every method that returns a lease accepts it. */
+export interface TokenOptions<BestEffort = boolean> {
+  /**
+   * Whether to accept a lease without a fencing token while none can be issued, as during an outage
+   * of the counter server. Its `token` is then `null`. Such a holder never fences out its
+   * predecessor, so do not use this on a name whose other holders rely on tokens. Default: false.
+   */
+  bestEffortToken?: BestEffort & boolean;
+}
+
+/** The type of `Lease.token`, which includes `null` if `bestEffortToken` may be true. */
+export type Token<BestEffort> = number | (unknown extends BestEffort ? never : true extends BestEffort ? null : never);
+
 /** Options for `using` and `wrap`. */
 export interface UsingOptions extends LockOptions {
   /**
@@ -64,7 +77,8 @@ export interface UsingOptions extends LockOptions {
    * that run in parallel do not exclude each other. The last block to end releases the lock.
    * Options such as `ttl` and `atMostFor` apply only to the block that acquires the lock. A nested
    * block rejects with `Invalid` if the lease admits holders that the block must exclude: if only
-   * the lease is `shared`, or if the lease has more `slots`.
+   * the lease is `shared`, or if the lease has more `slots`. It also does if it requires a fencing
+   * token that the lease lacks.
    */
   reentrant?: boolean;
 }
@@ -82,14 +96,15 @@ export type AttachOptions = Pick<LockOptions, "ttl" | "notice" | "atMostFor">;
  * A lock held by this program. It is renewed until it is released, detached or lost, or the program
  * exits. Garbage collection never releases it.
  */
-export interface Lease extends AsyncDisposable {
+export interface Lease<FencingToken extends number | null = number> extends AsyncDisposable {
   /** The lock name, or the first name of a multi-name lease. */
   readonly name: string;
   /**
    * The fencing token. Send it to the protected resource with every access. It is higher than that
-   * of every earlier holder, except holders that share the lock or use another slot.
+   * of every earlier holder, except holders that share the lock or use another slot. It can be
+   * `null` only with `bestEffortToken`.
    */
-  readonly token: number;
+  readonly token: FencingToken;
   /** The zero-based index of the slot that this lease holds. See the `slots` option. */
   readonly slot: number;
   /**
@@ -125,11 +140,12 @@ export interface Lease extends AsyncDisposable {
    */
   detach(): Promise<string>;
   /**
-   * Releases the lock at the end of an `await using` block. Never rejects.
+   * Releases the lock at the end of an `await using` block. Rejects with `Lost` if the lease was lost,
+   * unless the program has released or detached it. If the block also threw, JavaScript combines
+   * both errors in a `SuppressedError`. A release that no proxy confirms is not an error.
    *
    * Disposal cannot detect whether the block threw, so `atMostEvery` applies even after a failure.
-   * To avoid that, use `using()` or call `release({ failed: true })` first. Disposal also does not
-   * report a lost lease: use `using()`, or check the result of `release()` at the end of the block.
+   * To avoid that, use `using()` or call `release({ failed: true })` first.
    */
   [Symbol.asyncDispose](): Promise<void>;
 }
@@ -139,6 +155,9 @@ export interface ClientOptions {
   /**
    * The proxy addresses, each as `http://host:port`, `https://host:port`, `unix:/path` or
    * `host:port`. Default: `REDLOCKD_SERVER`, or `http://127.0.0.1:50051` if that is not set.
+   *
+   * `host:port` means `https` if `caFile` or `certFile` is set, and otherwise `http`. With only a
+   * `tokenFile`, its host must be loopback.
    */
   servers?: string[];
   /**
@@ -181,16 +200,17 @@ export class Client implements AsyncDisposable {
    * Acquires a lock, or rejects with `Contended`, `Unavailable`, `NotAllowed` or `Invalid`. At most
    * 1,000 requests with a `wait` are in flight at once; further ones queue in the client.
    */
-  lock(name: string, options?: LockOptions): Promise<Lease>;
+  lock<BestEffort>(name: string, options?: LockOptions & TokenOptions<BestEffort>): Promise<Lease<Token<BestEffort>>>;
 
   /** Acquires a lock like `lock`, but resolves to `null` instead of rejecting with `Contended`. */
-  tryLock(name: string, options?: LockOptions): Promise<Lease | null>;
+  tryLock<BestEffort>(name: string, options?: LockOptions & TokenOptions<BestEffort>): Promise<Lease<Token<BestEffort>> | null>;
 
   /**
    * Takes over a lease from `Lease.detach` and renews it. Rejects with `Lost` if it has ended. The
-   * `slot` of an attached lease is always 0.
+   * `slot` of an attached lease is always 0. If the lease has no fencing token, reading `token` throws
+   * `Invalid`, unless you pass `bestEffortToken`.
    */
-  attach(lockId: string, options?: AttachOptions): Promise<Lease>;
+  attach<BestEffort>(lockId: string, options?: AttachOptions & TokenOptions<BestEffort>): Promise<Lease<Token<BestEffort>>>;
 
   /** Runs `work` under a lock with the default options. */
   using<Result>(name: string, work: (lock: Lease) => Result | Promise<Result>): Promise<Result>;
@@ -199,7 +219,11 @@ export class Client implements AsyncDisposable {
    * `work`, or else with `Lost` if the lease was lost before `work` finished. That includes a loss
    * that only the release detects.
    */
-  using<Result>(name: string, options: UsingOptions, work: (lock: Lease) => Result | Promise<Result>): Promise<Result>;
+  using<Result, BestEffort = unknown>(
+    name: string,
+    options: UsingOptions & TokenOptions<BestEffort>,
+    work: (lock: Lease<Token<BestEffort>>) => Result | Promise<Result>,
+  ): Promise<Result>;
 
   /** Wraps `work` in a lock with the default options. */
   wrap<Args extends unknown[], Result>(
@@ -210,10 +234,10 @@ export class Client implements AsyncDisposable {
    * Returns a function that runs `work` as `using` does. `work` receives the lease and then the
    * arguments of the call. If `name` is a function, it derives the lock name from those arguments.
    */
-  wrap<Args extends unknown[], Result>(
+  wrap<Args extends unknown[], Result, BestEffort = unknown>(
     name: string | ((...args: Args) => string),
-    options: UsingOptions,
-    work: (lock: Lease, ...args: Args) => Result | Promise<Result>,
+    options: UsingOptions & TokenOptions<BestEffort>,
+    work: (lock: Lease<Token<BestEffort>>, ...args: Args) => Result | Promise<Result>,
   ): (...args: Args) => Promise<Result>;
 
   /** Takes part in a leader election with the default options. */
@@ -227,7 +251,7 @@ export class Client implements AsyncDisposable {
    * `repeat: false`, also resolves when `work` returns without a loss. Until then, the call keeps
    * the process alive.
    */
-  lead(name: string, options: LeadOptions, work: (lock: Lease) => unknown): Promise<void>;
+  lead<BestEffort>(name: string, options: LeadOptions & TokenOptions<BestEffort>, work: (lock: Lease<Token<BestEffort>>) => unknown): Promise<void>;
 
   /** Resolves to the holder's owner label, which may be empty, or to `null` if the lock is free. */
   leader(name: string): Promise<string | null>;
@@ -235,9 +259,12 @@ export class Client implements AsyncDisposable {
   /**
    * Frees a lock at once, whoever holds it, and resolves to whether a lease or hold was ended.
    *
-   * **A holder that is still running continues beside the next one** until its next renewal. A request
-   * that may have run is not repeated, and rejects with `Unavailable`. Requires the `force`
-   * permission. The `reason` appears in the proxy's audit log.
+   * **A holder that is still running continues beside the next one** until its next renewal. The call
+   * revokes the holders and then frees their leases by ID, so a request that arrives late cannot free
+   * a later holder's lock. After `Unavailable`, the lock may be revoked but still held.
+   *
+   * Requires the `force` permission, or a local connection to a proxy without an access file. The
+   * `reason` appears in the proxy's audit log.
    */
   forceRelease(name: string, options?: { reason?: string }): Promise<boolean>;
 
@@ -298,6 +325,3 @@ export class NotAllowed extends RedlockdError {}
 
 /** An argument or setting is invalid. Retrying the same request will fail again. */
 export class Invalid extends RedlockdError {}
-
-// Without this, a declaration file also exports its private types.
-export {};

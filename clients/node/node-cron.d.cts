@@ -1,4 +1,4 @@
-import type { Client, Lease } from "./index.cjs";
+import type { Client, Lease, Token, TokenOptions } from "./index.cjs";
 
 /** Options of a `RedlockdCoordinator`. */
 export interface CoordinatorOptions {
@@ -24,10 +24,11 @@ export interface CoordinatorOptions {
  * If no proxy responds or the configuration is invalid, the coordinator calls `onError`, and
  * node-cron skips the run and emits `execution:skipped` with the reason `coordinator-error`. The
  * same happens if the lock takes longer than both `distributedLease` and 1 s to arrive, because
- * another host may have run the firing.
+ * another host may have run the firing. With `bestEffortToken`, tasks also run while no fencing token
+ * can be issued.
  */
-export class RedlockdCoordinator {
-  constructor(client: Client, options?: CoordinatorOptions);
+export class RedlockdCoordinator<BestEffort = unknown> {
+  constructor(client: Client, options?: CoordinatorOptions & TokenOptions<BestEffort>);
   /** Tries to acquire the lock for a firing. Resolves to whether this host should run it. */
   shouldRun(key: string, ttlMs: number): Promise<boolean>;
   /** Releases the lock after the task has run. Rejects with `Lost` if the lease was lost. */
@@ -36,5 +37,5 @@ export class RedlockdCoordinator {
    * Returns the lease of a running task, with its fencing token and loss signal. Pass the context
    * that the task receives. A run started by `execute()` has no lease.
    */
-  lease(context: { date: Date; task?: { name?: string } }): Lease | undefined;
+  lease(context: { date: Date; task?: { name?: string } }): Lease<Token<BestEffort>> | undefined;
 }

@@ -1,7 +1,7 @@
 import { Contended, Invalid, NotAllowed, Unavailable, goneAtReleaseError, sanitize } from "./lib/errors.js";
-import { checkKeys } from "./lib/options.js";
+import { checkFlag, checkKeys } from "./lib/options.js";
 
-/** @import { Client, Lease } from "./index.cjs" */
+/** @import { Client, Lease, TokenOptions } from "./index.cjs" */
 /** @import { CoordinatorOptions } from "./node-cron.cjs" */
 
 /** How long the key of a firing is remembered to detect duplicate task names, in milliseconds. */
@@ -18,7 +18,8 @@ const printError = (error, key) => console.error(`redlockd: node-cron run ${sani
 export class RedlockdCoordinator {
   #client;
   #onError;
-  /** @type {Map<string, Lease>} */
+  #bestEffortToken;
+  /** @type {Map<string, Lease<number | null>>} */
   #running = new Map();
   /**
    * The keys of recent firings, with the time until which each one is remembered.
@@ -28,15 +29,17 @@ export class RedlockdCoordinator {
 
   /**
    * @param {Client} client
-   * @param {CoordinatorOptions} options
+   * @param {CoordinatorOptions & TokenOptions} options
    */
   constructor(client, options = {}) {
     if (typeof client?.tryLock !== "function") throw new Invalid("the first argument must be a redlockd client, such as `new Client()`");
-    checkKeys(options, ["onError"], "{ onError: console.error }");
-    const { onError = printError } = options;
+    checkKeys(options, ["onError", "bestEffortToken"], "{ onError: console.error }");
+    const { onError = printError, bestEffortToken } = options;
     if (typeof onError !== "function") throw new Invalid("onError must be a function");
+    checkFlag("bestEffortToken", bestEffortToken);
     this.#client = client;
     this.#onError = onError;
+    this.#bestEffortToken = bestEffortToken;
   }
 
   /** @type {(key: string, ttlMs: number) => Promise<boolean>} */
@@ -48,7 +51,7 @@ export class RedlockdCoordinator {
       const name = FIRING_KEY.exec(key)?.[1];
       if (name && await this.#isOnHold(name)) return false;
       // Keep the lock for `ttlMs`, so that a host with a late clock cannot repeat a short task.
-      const lock = await this.#client.tryLock(key, { atMostEvery: ttlMs });
+      const lock = await this.#client.tryLock(key, { atMostEvery: ttlMs, bestEffortToken: this.#bestEffortToken });
       if (!lock) return false;
       const delay = Math.round(performance.now() - firedAt);
       if (delay >= Math.max(ttlMs, MIN_DELAY_LIMIT)) {
@@ -88,7 +91,7 @@ export class RedlockdCoordinator {
     try {
       if (await this.#client.leader(name) === null) return false;
       // Only a refused acquire distinguishes a hold from a lease.
-      await (await this.#client.lock(name)).release().catch(() => {});
+      await (await this.#client.lock(name, { bestEffortToken: this.#bestEffortToken })).release().catch(() => {});
       return false;
     } catch (error) {
       if (error instanceof Contended) return /** @type {import("./index.cjs").Contended} */ (error).holdLeft !== null;

@@ -77,6 +77,8 @@ export interface MigrationSettings {
   namespace?: string;
   /** The redlockd client, which can be that of a `FakeService`. Default: the default client. */
   client?: Client;
+  /** Whether to accept a lock without a `fencingToken` while none can be issued. See `TokenOptions`. */
+  bestEffortToken?: boolean;
 }
 
 export class Lock {
@@ -86,7 +88,7 @@ export class Lock {
   readonly value: string;
   readonly attempts: Attempts;
   expiration: number;
-  /** The fencing token, which an extension keeps. Absent in the stage `redis`. */
+  /** The fencing token, which an extension keeps. Absent in the stage `redis`, and possibly with `bestEffortToken`. */
   readonly fencingToken?: number;
   extend(duration: number): Promise<Lock>;
   release(): Promise<ExecutionResult>;
@@ -126,6 +128,10 @@ export class Redlock extends LibraryRedlock {
   /**
    * Frees a resource in place of a raw `DEL`, and resolves to whether it was locked. **A holder that
    * is still running continues beside the next one.** See `Client.forceRelease`.
+   *
+   * If a proxy denies that, this call rejects with `NotAllowed`, and the release of a rebuilt `Lock`
+   * with an `ExecutionError`. In the stage `redis`, the denial for a name without a lease only causes
+   * a process warning.
    */
   forceRelease(resource: string): Promise<boolean>;
 }

@@ -23,6 +23,12 @@ export class FakeService {
    * `Unavailable`. Leases are not renewed meanwhile, so an outage as long as their TTL loses them.
    */
   isAvailable: boolean;
+  /**
+   * Whether the service issues fencing tokens. While it is false, as during an outage of the counter
+   * server, a free lock is granted only with `bestEffortToken`. Other requests for it reject with
+   * `Unavailable`. Default: true.
+   */
+  issuesTokens: boolean;
   /** Returns a new client of this service. */
   client(options?: { owner?: string }): Client;
   /**

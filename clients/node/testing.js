@@ -22,6 +22,15 @@ export class FakeService {
     this.#locks.isAvailable = value;
   }
 
+  get issuesTokens() {
+    return this.#locks.issuesTokens;
+  }
+
+  set issuesTokens(value) {
+    this.#locks.alarms.catchUp();
+    this.#locks.issuesTokens = value;
+  }
+
   client(options = {}) {
     return new Client({ ...options, [BACKEND]: new FakeBackend(this.#locks) });
   }
@@ -29,7 +38,7 @@ export class FakeService {
   /** @param {string} name */
   occupy(name, options = {}) {
     const locks = this.#locks;
-    const spec = lockSpec("lock", name, options, "another process");
+    const spec = { ...lockSpec("lock", name, options, "another process"), bestEffortToken: true };
     checkRequest(spec, locks.limits);
     locks.alarms.catchUp();
     /** @type {Entry} */

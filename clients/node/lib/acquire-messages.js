@@ -3,7 +3,7 @@
 import { leaseExpiry } from "./deadline.js";
 import { Unavailable, contendedError } from "./errors.js";
 import { randomId } from "./random.js";
-import { formatDuration, parseDuration } from "./response.js";
+import { BEST_EFFORT, formatDuration, parseDuration } from "./response.js";
 
 /** @import { Clock } from "./clock.js" */
 /** @import { Grant, LockSpec, Message } from "./types.js" */
@@ -29,6 +29,7 @@ export function firstRequest(spec, requestId) {
     minValidity: formatDuration(Math.min(notice + 1, ttl)),
   };
   if (slots !== 1) message.slots = slots;
+  if (spec.bestEffortToken) message.token = BEST_EFFORT;
   return message;
 }
 
@@ -51,13 +52,23 @@ export function parseContended(requestedName, { owner = "", reason = "", name, r
 }
 
 /**
- * Parses a grant. Throws if it is malformed, or has at most `minValidity` milliseconds left.
- * @type {(clock: Clock, sent: number, granted: Message, minValidity: number) => Omit<Grant, "name" | "sent" | "proxy">}
+ * Returns the fencing token of a lease, `null` if it has none, or `undefined` if it is malformed.
+ * @param {Message} lease
  */
-export function parseGrant(clock, sent, granted, minValidity) {
-  const { lockId, fencingToken, slot = 0 } = granted;
+export function parseToken({ fencingToken, noToken }) {
   const token = Number(fencingToken);
-  if (typeof lockId !== "string" || !Number.isSafeInteger(token) || token < 1) {
+  if (Number.isSafeInteger(token) && token >= 1) return token;
+  return noToken ? null : undefined;
+}
+
+/**
+ * Parses a grant. Throws if it is malformed, or has at most `minValidity` milliseconds left.
+ * @type {(clock: Clock, sent: number, granted: Message, spec: LockSpec, minValidity: number) => Omit<Grant, "name" | "sent" | "proxy">}
+ */
+export function parseGrant(clock, sent, granted, { bestEffortToken }, minValidity) {
+  const { lockId, slot = 0 } = granted;
+  const token = parseToken(granted);
+  if (typeof lockId !== "string" || token === undefined || (token === null && !bestEffortToken)) {
     throw new Unavailable("the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy");
   }
   const expiry = leaseExpiry(clock, sent, granted);

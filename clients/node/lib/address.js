@@ -2,6 +2,8 @@
 
 import { Invalid, sanitize } from "./errors.js";
 
+/** @import { Credentials } from "./types.js" */
+
 /**
  * The socket address and protocol of a proxy.
  * @typedef {object} Route
@@ -11,6 +13,8 @@ import { Invalid, sanitize } from "./errors.js";
  */
 
 const UNIX = "unix:";
+/** The loopback hosts, in the canonical form of `URL.hostname`. */
+const LOOPBACK = /^(localhost|127(\.\d+){3}|\[::1\])$/;
 
 /** @param {URL} url */
 function problem(url) {
@@ -20,21 +24,31 @@ function problem(url) {
 }
 
 /**
- * Returns the canonical form of an address, or throws `Invalid`.
- * @param {string} text
+ * Returns the canonical form of an address, or throws `Invalid`. An address without a scheme uses TLS
+ * if there is a TLS file, and never sends a bearer token to another host in plaintext.
+ * @type {(text: string, credentials: Credentials) => string}
  */
-export function address(text) {
+export function address(text, { caFile, certFile, tokenFile }) {
   const trimmed = text.trim();
   if (trimmed.startsWith(UNIX)) {
     const path = trimmed.slice(UNIX.length).replace(/^\/\/(?=\/)/, "");
     if (path.startsWith("/")) return UNIX + path;
     throw new Invalid(`${sanitize(trimmed)}: the socket path must be absolute`);
   }
-  const full = trimmed.includes("://") ? trimmed : `http://${trimmed}`;
+  const isBare = !trimmed.includes("://");
+  const full = isBare ? `${caFile || certFile ? "https" : "http"}://${trimmed}` : trimmed;
   const reason = URL.canParse(full) ? problem(new URL(full)) : "not a valid URL";
-  if (!reason) return new URL(full).origin;
-  // Redact any password in the address.
-  throw new Invalid(`${sanitize(trimmed.replace(/\/\/.*@/s, "//***@"))}: ${reason}; expected a URL such as http://127.0.0.1:50051`);
+  if (reason) {
+    const redacted = trimmed.replace(/^([a-z]+:\/\/)?.*@/is, "$1***@");
+    throw new Invalid(`${sanitize(redacted)}: ${reason}; expected a URL such as http://127.0.0.1:50051`);
+  }
+
+  const { origin, protocol, hostname } = new URL(full);
+  if (isBare && tokenFile && protocol === "http:" && !LOOPBACK.test(hostname)) {
+    const shown = sanitize(trimmed);
+    throw new Invalid(`${shown}: with a bearer token, the address needs a scheme; write https://${shown}, or http://${shown} to send the token unencrypted`);
+  }
+  return origin;
 }
 
 /**

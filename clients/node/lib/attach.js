@@ -1,7 +1,8 @@
 // Takes over the renewal of a lease that another process has detached.
 
+import { parseToken } from "./acquire-messages.js";
 import { leaseExpiry } from "./deadline.js";
-import { Invalid, Unavailable, notAttachedError } from "./errors.js";
+import { Unavailable, notAttachedError } from "./errors.js";
 import { RETRY_TIMEOUT } from "./failover.js";
 import { formatDuration } from "./response.js";
 
@@ -16,12 +17,12 @@ export function attachLease({ clock, proxies, semaphores }, spec, lockId, cancel
   return proxies.retry(async (proxy) => {
     const { held, notHeld } = (await proxy.call("Check", { lockId }, { cancellation })).response;
     if (notHeld) throw notAttachedError();
-    if (!held) throw new Unavailable("the check response has no outcome; check that the address is a redlockd proxy");
-    if (!held.fencingToken) throw new Invalid("the lease has no fencing token; attach only a lease that was acquired with one");
+    const token = held && parseToken(held);
+    if (token === undefined) throw new Unavailable("the check response has no outcome; check that the address is a redlockd proxy");
     const { sent, response } = await proxy.call("Renew", { lockId, ttl: formatDuration(spec.ttl) }, { cancellation });
     if (response.lost) throw notAttachedError();
     const expiry = leaseExpiry(clock, sent, response.renewed ?? {});
     if (expiry - spec.notice <= clock.now()) throw new Unavailable("the lease had expired, or was about to, when the renewal arrived");
-    return { name: held.name, lockId, token: Number(held.fencingToken), slot: 0, sent, expiry, proxy };
+    return { name: held.name, lockId, token, slot: 0, sent, expiry, proxy };
   }, { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT, cancellation });
 }

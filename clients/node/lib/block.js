@@ -1,7 +1,7 @@
 // Runs a program's work under a lease: the part that `using`, `wrap` and `lead` have in common.
 
-import { Invalid, goneAtReleaseError } from "./errors.js";
-import { Lease } from "./lease.js";
+import { Invalid } from "./errors.js";
+import { Lease, endBlock } from "./lease.js";
 import { runJob } from "./running-jobs.js";
 
 /** @import { HeldLock } from "./held-lock.js" */
@@ -51,12 +51,8 @@ export async function runBlock(held, work, stopSignal) {
   } catch (error) {
     outcome.failure = { error };
   }
-  outcome.loss = held.loss;
   // Work that finishes after a loss has still run, so its minimum hold stays.
-  const failed = Boolean(outcome.failure);
-  // An unconfirmed release must not mask the work's outcome. The lease then expires by itself.
-  const wasHeld = await lock.release({ failed }).catch(() => true);
-  if (!wasHeld && !held.isDetached) outcome.loss ??= goneAtReleaseError(held.name);
+  outcome.loss = await endBlock(lock, held, Boolean(outcome.failure));
   return outcome;
 }
 

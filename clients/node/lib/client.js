@@ -3,14 +3,14 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { MessageChannel } from "node:worker_threads";
 
 import { blockArguments, blockResult, runBlock } from "./block.js";
-import { Contended, Invalid, Unavailable } from "./errors.js";
+import { Contended, Invalid, Unavailable, sanitize } from "./errors.js";
 import { Lease } from "./lease.js";
 import { checkKeys, checkOptions, lockSpec } from "./options.js";
 import { isInsideJob } from "./running-jobs.js";
 import { clientSettings } from "./settings.js";
 import { WorkerHandle } from "./worker-handle.js";
 
-/** @import { AttachOptions, ClientOptions, LockOptions } from "../index.cjs" */
+/** @import { AttachOptions, ClientOptions, LockOptions, TokenOptions } from "../index.cjs" */
 /** @import { HeldLock } from "./held-lock.js" */
 /** @import { Backend, LockSpec } from "./types.js" */
 
@@ -78,13 +78,13 @@ export class Client {
     this.#backend = backend ?? new WorkerHandle(connection, onRenewalError);
   }
 
-  /** @type {(name: string, options?: LockOptions) => Promise<Lease>} */
+  /** @type {(name: string, options?: LockOptions & TokenOptions) => Promise<Lease>} */
   async lock(name, options = {}) {
     const spec = lockSpec("lock", name, options, this.#owner);
     return new Lease(await this.#openBackend().lock(spec, options.signal));
   }
 
-  /** @type {(name: string, options?: LockOptions) => Promise<Lease | null>} */
+  /** @type {(name: string, options?: LockOptions & TokenOptions) => Promise<Lease | null>} */
   async tryLock(name, options) {
     try {
       return await this.lock(name, options);
@@ -94,10 +94,15 @@ export class Client {
     }
   }
 
-  /** @type {(lockId: string, options?: AttachOptions) => Promise<Lease>} */
+  /** @type {(lockId: string, options?: AttachOptions & TokenOptions) => Promise<Lease>} */
   async attach(lockId, options = {}) {
     if (typeof lockId !== "string" || !lockId) throw new Invalid("the lock ID must be the string to which `detach` resolved");
-    return new Lease(await this.#openBackend().attach(lockId, lockSpec("attach", "", options, this.#owner)));
+    const lease = new Lease(await this.#openBackend().attach(lockId, lockSpec("attach", "", options, this.#owner)));
+    if (lease.token !== null || options.bestEffortToken) return lease;
+
+    // Without the option, the program expects a number, and would send `null` to its resource.
+    const message = `the lease of ${sanitize(lease.name)} has no fencing token; pass \`bestEffortToken\` to \`attach\`, and handle a \`token\` of null`;
+    return Object.defineProperty(lease, "token", { enumerable: false, get() { throw new Invalid(message); } });
   }
 
   /** @type {(name: string, optionsOrWork: unknown, lastArgument?: unknown) => Promise<any>} */

@@ -86,13 +86,17 @@ export class HeldLock {
   }
 
   /**
-   * Throws `Invalid` unless this lease excludes every holder that a request for the same names would.
+   * Throws `Invalid` unless this lease excludes every holder that a request for the same names would,
+   * and has the fencing token that the request requires.
    * @param {LockSpec} inner
    */
   checkReentry(inner) {
     const name = sanitize(this.name);
     if (this.#isShared && !inner.shared) {
       throw new Invalid(`cannot re-enter the shared lock ${name} exclusively; set \`shared\` or lock the outer block exclusively`);
+    }
+    if (this.token === null && !inner.bestEffortToken) {
+      throw new Invalid(`cannot re-enter ${name}, whose lease has no fencing token; set \`bestEffortToken\` on both blocks or on neither`);
     }
     const { slots } = this.#spec;
     if (slots > Math.max(inner.slots, 1)) {

@@ -5,13 +5,13 @@ import { Invalid, sanitize } from "./errors.js";
 /** @import { LockSpec } from "./types.js" */
 
 const DEFAULT_TTL = 10_000;
-const LOCK_OPTIONS = ["ttl", "wait", "owner", "shared", "and", "subtree", "slots", "atMostEvery", "atMostFor", "notice", "reason", "signal"];
+const LOCK_OPTIONS = ["ttl", "wait", "owner", "shared", "and", "subtree", "slots", "atMostEvery", "atMostFor", "notice", "reason", "signal", "bestEffortToken"];
 /** The options that each method of the client accepts. */
 const METHOD_OPTIONS = {
   lock: LOCK_OPTIONS,
   using: [...LOCK_OPTIONS, "reentrant"],
   lead: [...LOCK_OPTIONS, "repeat"],
-  attach: ["ttl", "notice", "atMostFor"],
+  attach: ["ttl", "notice", "atMostFor", "bestEffortToken"],
 };
 /** The margin for corrections of the nodes' clocks during `atMostEvery`, in milliseconds. */
 const CLOCK_STEP_MARGIN = 20;
@@ -31,6 +31,14 @@ export function checkKeys(options, known, example) {
   if (unknown !== undefined) throw new Invalid(`unknown option ${sanitize(unknown)}; the options are ${known.join(", ")}`);
 }
 
+/**
+ * Throws `Invalid` unless an option is a boolean or absent.
+ * @type {(key: string, value: unknown) => void}
+ */
+export function checkFlag(key, value) {
+  if (value !== undefined && typeof value !== "boolean") throw new Invalid(`${key} must be true or false`);
+}
+
 /** @type {(method: keyof typeof METHOD_OPTIONS, options: Record<string, any>) => void} */
 export function checkOptions(method, options) {
   if (options?.reentrant !== undefined && method !== "using") {
@@ -42,9 +50,7 @@ export function checkOptions(method, options) {
     const isTime = typeof value === "number" && value >= 0 && (value < Infinity || key === "wait");
     if (value !== undefined && !isTime) throw new Invalid(`${key} must be a non-negative number of milliseconds`);
   }
-  for (const key of ["reentrant", "repeat"]) {
-    if (![undefined, true, false].includes(options[key])) throw new Invalid(`${key} must be true or false`);
-  }
+  for (const key of ["reentrant", "repeat", "bestEffortToken"]) checkFlag(key, options[key]);
   if (options.atMostFor === 0) throw new Invalid("atMostFor must be greater than 0; omit it for an unlimited hold");
   if (options.signal && typeof options.signal.addEventListener !== "function") {
     throw new Invalid("signal must be an AbortSignal, such as `controller.signal`");
@@ -63,21 +69,21 @@ export function lockSpec(method, name, options, owner) {
   if (typeof name !== "string") throw new Invalid("the lock name must be a string");
   checkOptions(method, options);
   const given = /** @type {Partial<LockSpec>} */ ({ ...options });
-  const { ttl = DEFAULT_TTL, wait = 0, slots = 1, atMostEvery = 0, atMostFor = Infinity, shared, and, subtree, reason } = given;
+  const { ttl = DEFAULT_TTL, wait = 0, slots = 1, atMostEvery = 0, atMostFor = Infinity, shared, and, subtree, reason, bestEffortToken } = given;
   const notice = Math.min(given.notice ?? Math.min(ttl / 20, 500), ttl / 2, atMostFor / 2);
   // The first TTL covers `atMostEvery` plus clock drift, in case this program crashes.
   const firstTtl = atMostEvery ? Math.max(ttl, Math.ceil(atMostEvery * 1.01 + CLOCK_STEP_MARGIN)) : ttl;
   if (given.owner !== undefined) owner = given.owner;
-  return { name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason };
+  return { name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason, bestEffortToken };
 }
 
 /**
  * Converts a spec for sending to the worker. Cloning an array is faster than cloning an object.
  * @param {LockSpec} spec
  */
-export const packSpec = ({ name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason }) =>
-  [name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason];
+export const packSpec = ({ name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason, bestEffortToken }) =>
+  [name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason, bestEffortToken];
 
 /** @type {(packed: any[]) => LockSpec} */
-export const unpackSpec = ([name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason]) =>
-  ({ name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason });
+export const unpackSpec = ([name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason, bestEffortToken]) =>
+  ({ name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason, bestEffortToken });

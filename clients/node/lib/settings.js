@@ -4,7 +4,7 @@ import os from "node:os";
 
 import { address } from "./address.js";
 import { Invalid } from "./errors.js";
-import { checkKeys } from "./options.js";
+import { checkFlag, checkKeys } from "./options.js";
 
 /** @import { ClientOptions } from "../index.cjs" */
 /** @import { Credentials } from "./types.js" */
@@ -62,12 +62,12 @@ export function clientSettings(options, env) {
     throw new Invalid(`servers must be an array of one or more addresses, as in ${EXAMPLE}`);
   }
   if (onRenewalError !== undefined && typeof onRenewalError !== "function") throw new Invalid("onRenewalError must be a function");
-  if (batching !== undefined && typeof batching !== "boolean") throw new Invalid("batching must be true or false");
+  checkFlag("batching", batching);
   /** @type {Credentials} */
   const credentials = {};
   for (const key of /** @type {(keyof Credentials)[]} */ (Object.keys(CREDENTIAL_VARIABLES))) {
     credentials[key] = options[key] ?? (options.servers ? undefined : env[CREDENTIAL_VARIABLES[key]]);
   }
   if (!credentials.certFile !== !credentials.keyFile) throw new Invalid("a client certificate requires both certFile and keyFile");
-  return { servers: servers.map(address), credentials, owner: owner ?? defaultOwner(), onRenewalError, batching };
+  return { servers: servers.map((server) => address(server, credentials)), credentials, owner: owner ?? defaultOwner(), onRenewalError, batching };
 }

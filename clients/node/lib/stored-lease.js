@@ -62,7 +62,7 @@ export function storedLease(context, { name, lockId, expiry, holdEnd }, owner) {
       return await revoke(context, { name, reason: RELEASED_BY_VALUE, ownerSuffix: owner, retryFor: holdEnd - clock.now() }) || wasHeld;
     } catch (error) {
       if (!(error instanceof NotAllowed)) throw error;
-      warnOnce("a released lock may stay blocked for its duration, because its lease had ended; give this client the `force` permission");
+      warnOnce(`a released lock may stay blocked for its duration, because its lease had ended and this client lacks the \`force\` permission: ${error.message}`);
       return false;
     }
   }

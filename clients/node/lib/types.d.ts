@@ -37,6 +37,7 @@ export interface LockSpec {
   and?: string[];
   subtree?: boolean;
   reason?: string;
+  bestEffortToken?: boolean;
   /** Whether the request is for a `FixedLease`, which lasts for `firstTtl`. */
   isFixed?: boolean;
 }
@@ -74,7 +75,7 @@ export interface Context {
 export interface Grant {
   name: string;
   lockId: string;
-  token: number;
+  token: number | null;
   slot: number;
   /** The time just before the request was sent. */
   sent: number;
@@ -87,7 +88,7 @@ export interface Grant {
 /** A lease as a backend provides it to the main thread. */
 export interface BackendLease {
   name: string;
-  token: number;
+  token: number | null;
   slot: number;
   deadline: Pick<Deadline, "isLost" | "left" | "lose">;
   release(failed: boolean): Promise<boolean>;
@@ -118,7 +119,7 @@ export interface FixedLeaseObserver {
 
 /** A `FixedLease` as a backend provides it to the main thread. */
 export interface FixedLeaseHandle {
-  token: number;
+  token: number | null;
   validFor(): number;
   extend(duration: number): Promise<void>;
   release(): Promise<boolean>;
@@ -130,7 +131,7 @@ export interface Revocation {
   reason: string;
   /** If set, only a holder whose owner label ends with this text is affected. */
   ownerSuffix?: string;
-  /** How long failed requests are repeated, in milliseconds. */
+  /** How long the first request is repeated if it fails, in milliseconds. */
   retryFor?: number;
 }
 

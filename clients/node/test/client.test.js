@@ -21,10 +21,28 @@ test("malformed client options throw instead of selecting the default address", 
 });
 
 test("the environment applies unless `servers` is given", () => {
-  const env = { REDLOCKD_SERVER: "one.test:1, two.test:2", REDLOCKD_TOKEN_FILE: "token" };
+  const env = { REDLOCKD_SERVER: "http://one.test:1, http://two.test:2", REDLOCKD_TOKEN_FILE: "token" };
   const pick = ({ servers, credentials }) => [servers, credentials.tokenFile];
   assert.deepEqual(pick(clientSettings({ owner: "worker" }, env)), [["http://one.test:1", "http://two.test:2"], "token"]);
   assert.deepEqual(pick(clientSettings({ servers: ["three.test:3"] }, env)), [["http://three.test:3"], undefined]);
+});
+
+test("an address without a scheme never sends a token to another host in plaintext", () => {
+  const canonical = (server, options) => clientSettings({ servers: [server], ...options }, {}).servers[0];
+  const token = { tokenFile: "token" };
+
+  for (const tls of [{ caFile: "ca" }, { certFile: "cert", keyFile: "key" }]) {
+    assert.equal(canonical("locks.test:1", { ...tls, ...token }), "https://locks.test:1");
+    assert.equal(canonical("127.0.0.1:1", tls), "https://127.0.0.1:1");
+    assert.equal(canonical("http://locks.test:1", { ...tls, ...token }), "http://locks.test:1");
+  }
+  for (const host of ["localhost", "127.0.0.1", "127.8.9.10", "[::1]"]) assert.equal(canonical(`${host}:1`, token), `http://${host}:1`);
+  for (const host of ["locks.test", "192.0.2.1", "127.0.0.1.test", "localhost.test", "[2001:db8::1]"]) {
+    assert.throws(() => canonical(`${host}:1`, token), (error) => error instanceof Invalid && error.message.includes(`https://${host}:1`));
+  }
+  assert.equal(canonical("unix:/run/redlockd.sock", token), "unix:/run/redlockd.sock");
+  assert.throws(() => clientSettings({}, { REDLOCKD_SERVER: "locks.test:1", REDLOCKD_TOKEN_FILE: "token" }), Invalid);
+  assert.throws(() => canonical("user:secret@locks.test:1", token), (error) => error instanceof Invalid && !/secret/.test(error));
 });
 
 test("malformed arguments are rejected by name before any request", async (t) => {

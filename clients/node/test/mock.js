@@ -53,19 +53,19 @@ export class Mock {
 
   /**
    * @param handlers functions by method name. Each receives the message and the call, and returns a
-   *   JSON message, `{http, json}` or `{http, text, type}`.
+   *   JSON message, `{http, json}` or `{http, text, type}`, each with optional `headers`.
    */
-  static async start(handlers = {}, server = http.createServer()) {
+  static async start(handlers = {}, server = http.createServer(), { host = "127.0.0.1", port = 0 } = {}) {
     const mock = new Mock();
     const CallBatch = (batch, call) => runCallBatch(batch, (method, message) => mock.#run({ ...call, method, message }));
     mock.handlers = { ...DEFAULT_HANDLERS, CallBatch, ...handlers };
     mock.server = server.on("request", (request, response) => mock.#serve(request, response));
     // Keep responding after a half-close, like a proxy that has not noticed it yet.
     mock.server.httpAllowHalfOpen = true;
-    mock.server.listen(0, "127.0.0.1");
+    mock.server.listen(port, host);
     await once(mock.server, "listening");
     mock.port = mock.server.address().port;
-    mock.url = `http://127.0.0.1:${mock.port}`;
+    mock.url = `http://${host}:${mock.port}`;
     return mock;
   }
 
@@ -78,7 +78,7 @@ export class Mock {
     const { socket, headers } = request;
     const result = await this.#run({ method, path: request.url, at, message: JSON.parse(body), headers, socket });
     const { http: status = 200, json = result, text = JSON.stringify(json), type = "application/json" } = result;
-    response.writeHead(status, { "content-type": type }).end(text);
+    response.writeHead(status, { "content-type": type, ...result.headers }).end(text);
   }
 
   #run(call) {

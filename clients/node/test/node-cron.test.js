@@ -109,3 +109,16 @@ test("a task runs without a permission on its own name", async (t) => {
   const { host } = coordinator(client([await mock(t, { Get: () => refused(403, "permission_denied") })]));
   assert.equal(await host.shouldRun(`report:${new Date().toISOString()}`, 60_000), true);
 });
+
+test("with `bestEffortToken`, a firing runs on one host while no token can be issued", async () => {
+  const service = new FakeService();
+  service.issuesTokens = false;
+  const date = new Date();
+  const key = `report:${date.toISOString()}`;
+  await assert.rejects(coordinator(service.client()).host.shouldRun(key, 30_000), { name: "Unavailable", message: /bestEffortToken/ });
+
+  const [one, other] = [1, 2].map(() => new RedlockdCoordinator(service.client(), { bestEffortToken: true }));
+  assert.deepEqual([await one.shouldRun(key, 30_000), await other.shouldRun(key, 30_000)], [true, false]);
+  assert.equal(one.lease({ date, task: { name: "report" } }).token, null);
+  await one.onComplete(key);
+});

@@ -80,6 +80,20 @@ for (const options of [{}, { shared: true }, { atMostEvery: DAY }, { and: ["*/ot
 }
 
 Object.assign(SCRIPTS, {
+  async "a forced release of several shared holders"(client, unique) {
+    for (let count = 0; count < 3; count++) await client.lock(unique("*"), { shared: true, ttl: 120_000 });
+    return [await client.forceRelease(unique("*")), await outcome(client.lock(unique("*")))];
+  },
+
+  async "a forced release of a period whose work has finished"(client, unique) {
+    const results = [];
+    for (const atMostEvery of [60_000, DAY]) {
+      await client.using(unique("//*/b"), { atMostEvery }, () => {});
+      results.push(await client.forceRelease(unique("//*/b")), await client.leader(unique("//*/b")));
+    }
+    return results;
+  },
+
   async "a semaphore beside plain locks"(client, unique) {
     await client.lock(unique("*"));
     const lock = await client.lock(unique("*"), { slots: 2 });

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 
-import { Invalid, Lost, Unavailable } from "../index.js";
+import { Invalid, Lost, NotAllowed, Unavailable } from "../index.js";
 import { nameMapping, sha256 } from "../lib/redlock/names.js";
 import { FakeService } from "../testing.js";
 import { HANG, granted, invalidField, refused } from "./mock.js";
@@ -13,6 +13,8 @@ import { simulated } from "./simulation.js";
 import { failure } from "./support.js";
 
 const LAZY = { lazyConnect: true };
+/** A Redis client on which every script and deletion succeeds. */
+const WILLING_REDIS = { evalsha: async (_, count) => count, del: async () => 1 };
 const dropIn = (settings, scripts) => new Redlock([new Redis(LAZY)], { stage: "redlockd", namespace: "shop", ...settings }, scripts);
 
 /** A proxy whose maximum TTL is 9 s. */
@@ -206,6 +208,43 @@ for (const [name, outage, end, isOwn = true] of [
     assert.deepEqual(sim.calls("Revoke").map(({ message }) => message), isOwn ? [revocation] : []);
   }));
 }
+
+for (const stage of ["redis", "both", "redlockd"]) {
+  test(`${stage}: a denied release by name or by value is reported`, (t) => simulated(async (sim) => {
+    t.mock.method(process, "emitWarning", () => {});
+    const client = await sim.start({
+      Get: () => ({ held: { lease: "7", owner: `other #${sha256("copied").slice(0, 32)}` } }),
+      Revoke: () => refused(403, "permission_denied"),
+    });
+    const redlock = new Redlock([WILLING_REDIS], { stage, namespace: "shop", client });
+
+    await assert.rejects(redlock.forceRelease("a"), NotAllowed);
+    await assert.rejects(new Lock(redlock, ["a"], "copied", [], 0).release(), (error) => error instanceof ExecutionError && error.cause instanceof NotAllowed);
+  })());
+}
+
+test("redis: a denial only warns if the name has no lease", (t) => simulated(async (sim) => {
+  const { mock } = t.mock.method(process, "emitWarning", () => {});
+  const client = await sim.start({ Revoke: () => refused(403, "permission_denied", "only a local peer") });
+  const redlock = new Redlock([WILLING_REDIS], { stage: "redis", namespace: "shop", client });
+
+  assert.equal(await redlock.forceRelease("a"), true);
+  await new Lock(redlock, ["a"], "copied", [], 0).release();
+  assert.match(mock.calls[0].arguments[0], /`both`.*only a local peer/);
+
+  sim.handlers[0].Get = () => refused(403, "permission_denied");
+  await assert.rejects(redlock.forceRelease("a"), NotAllowed);
+})());
+
+test("with `bestEffortToken`, a lock has no `fencingToken` while none can be issued", async () => {
+  const service = new FakeService();
+  service.issuesTokens = false;
+  assert.match((await failure(dropIn({ client: service.client() }).acquire(["a"], 5_000))).cause.message, /bestEffortToken/);
+
+  const redlock = dropIn({ client: service.client(), bestEffortToken: true });
+  assert.equal((await (await redlock.acquire(["a"], 5_000)).extend(5_000)).fencingToken, undefined);
+  assert.deepEqual(await redlock.using(["b"], 5_000, async (signal) => [signal.fencingToken, service.isHeld("shop/0/b")]), [undefined, true]);
+});
 
 test("closing the client signals `using`, and leaves its lock to expire", async () => {
   const service = new FakeService();

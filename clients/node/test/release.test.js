@@ -51,6 +51,22 @@ test("an unanswered release times out and does not mask the work's outcome", sim
   await lock[Symbol.asyncDispose]();
 }));
 
+test("disposal rejects for a lost lease, unless the program has released or detached it", simulated(async (sim) => {
+  const one = await sim.start({ Renew: () => ({ lost: {} }), RenewBatch: ({ renewals }) => ({ results: renewals.map(() => ({ lost: {} })) }) });
+  const dispose = (lock) => lock[Symbol.asyncDispose]();
+  const [lost, released, detached] = [await one.lock("a", { ttl: 2_000 }), await one.lock("b", { ttl: 2_000 }), await one.lock("c")];
+  await detached.detach();
+  await sim.sleep(3_000);
+
+  assert.equal(await failure(dispose(lost)), lost.signal.reason);
+  await released.release();
+  await dispose(released);
+  await dispose(detached);
+
+  sim.handlers[0].Release = () => ({ outcome: "RELEASE_OUTCOME_NOT_HELD" });
+  await assert.rejects(dispose(await one.lock("d")), { name: "Lost", message: /before its release/ });
+}));
+
 test("`using` passes the lease to the work and releases it afterwards", simulated(async (sim) => {
   const one = await sim.start({});
   const token = await one.using("a", {}, async (lock) => {

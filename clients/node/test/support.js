@@ -29,8 +29,8 @@ export async function until(what, condition, timeout = TEST_TIMEOUT) {
 export const failure = (promise) =>
   promise.then((value) => { throw new Error(`expected a rejection, got ${JSON.stringify(value)}`); }, (error) => error);
 
-export async function mock(t, handlers, server) {
-  const mock = await Mock.start(handlers, server);
+export async function mock(t, handlers, server, address) {
+  const mock = await Mock.start(handlers, server, address);
   t.after(() => mock.stop());
   return mock;
 }

@@ -92,7 +92,7 @@ export class DirectLeaseWatcher {
     const [name, lockId, ttl, notice, expiry, isFixed] = (entry.grants ??= JSON.parse(grants))[offset];
     const spec = { ttl, notice, atMostEvery: 0, atMostFor: Infinity, isFixed };
     // Only the main thread needs the token.
-    const grant = { name, lockId, token: 0, slot: 0, sent, expiry, proxy: this.#context.proxies.at(proxy) };
+    const grant = { name, lockId, token: null, slot: 0, sent, expiry, proxy: this.#context.proxies.at(proxy) };
     this.#successor.hold(ids[offset], spec, grant, { page: entry.page.deadlines, index: start + offset });
   }
 }

@@ -15,7 +15,7 @@ import { claimsOf, namesOf, slotName } from "./keys.js";
  * @property {LockSpec} spec
  * @property {Claim[]} claims
  * @property {string} lockId
- * @property {number} token
+ * @property {number | null} token
  * @property {number} slot
  * @property {number} holdUntil the end of the `atMostEvery` period
  * @property {number} expiry the end of the lease, or `Infinity` while it is being renewed
@@ -36,9 +36,12 @@ import { claimsOf, namesOf, slotName } from "./keys.js";
 export const LOCK_ID_PREFIX = "fake-";
 
 const unavailableError = () => new Unavailable("the fake service is unavailable; set `isAvailable` to true");
+const noTokenError = () =>
+  new Unavailable("the fake service issues no fencing tokens; set `issuesTokens` to true, or use the option `bestEffortToken`");
 
 export class FakeLocks {
   alarms = new Alarms();
+  issuesTokens = true;
   #isAvailable = true;
   /** @type {Set<Entry>} */
   #entries = new Set();
@@ -52,7 +55,7 @@ export class FakeLocks {
    * @type {Set<Waiter>}
    */
   #waiters = new Set();
-  #lastToken = 0;
+  #grants = 0;
 
   /** @param {Limits} limits */
   constructor(limits) {
@@ -235,7 +238,8 @@ export class FakeLocks {
       while (slot < Math.max(spec.slots, 1) && claimsOf(spec, slot).some(isBlocked)) slot++;
       if (slot < Math.max(spec.slots, 1)) {
         this.#waiters.delete(waiter);
-        waiter.onGrant(this.#add(spec, slot));
+        if (this.issuesTokens || spec.bestEffortToken) waiter.onGrant(this.#add(spec, slot));
+        else waiter.onFailure(noTokenError());
         continue;
       }
       const claims = claimsOf(spec, 0);
@@ -247,10 +251,11 @@ export class FakeLocks {
 
   /** @type {(spec: LockSpec, slot: number) => Entry} */
   #add(spec, slot) {
-    const token = ++this.#lastToken;
+    const lockId = LOCK_ID_PREFIX + ++this.#grants;
+    const token = this.issuesTokens ? this.#grants : null;
     const holdUntil = spec.atMostEvery ? Date.now() + spec.atMostEvery : -Infinity;
     /** @type {Entry} */
-    const entry = { spec, claims: [], lockId: LOCK_ID_PREFIX + token, token, slot, holdUntil, expiry: Infinity, isLease: true, holders: new Set(), cancelExpiry() {} };
+    const entry = { spec, claims: [], lockId, token, slot, holdUntil, expiry: Infinity, isLease: true, holders: new Set(), cancelExpiry() {} };
     this.#entries.add(entry);
     this.#setClaims(entry, claimsOf(spec, slot));
     return entry;

@@ -3,7 +3,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { defaultClient } from "../client.js";
-import { Contended, Invalid, Lost, Unavailable } from "../errors.js";
+import { Contended, Invalid, Lost, NotAllowed, Unavailable } from "../errors.js";
 import { randomId } from "../random.js";
 import { waitAtMost } from "../wait-at-most.js";
 import { warnOnce } from "../warn.js";
@@ -71,14 +71,16 @@ export function defineRedlock(library) {
     #stage;
     #nameOf;
     #ownClient;
+    #bestEffortToken;
 
     /** @param {ConstructorParameters<typeof library.default>[0]} clients */
     constructor(clients, settings = {}, scripts = {}) {
       super(clients, settings, scripts);
-      const { stage, namespace, client } = migrationSettings(settings, scripts);
+      const { stage, namespace, client, bestEffortToken } = migrationSettings(settings, scripts);
       this.#stage = stage;
       this.#nameOf = nameMapping(namespace, this.clients);
       this.#ownClient = client;
+      this.#bestEffortToken = bestEffortToken;
     }
 
     get #client() { return this.#ownClient ?? defaultClient(); }
@@ -197,7 +199,10 @@ export function defineRedlock(library) {
       lock.expiration = 0;
       if (this.#stage === "redis") {
         const revoked = Promise.all(identity.names.map((name) => tryRevoke(this.#client, name, lock.value)));
-        return super.release(lock, settings).finally(() => revoked);
+        const release = super.release(lock, settings);
+        const [lease] = await Promise.allSettled([revoked, release]);
+        if (lease.status === "rejected") throw this.#libraryError(lease.reason);
+        return release;
       }
 
       const released = releaseLease(this.#client, identity).catch((error) => error);
@@ -339,8 +344,8 @@ export function defineRedlock(library) {
         watcher?.abort(error);
       };
       try {
-        const lease = await acquireLease(this.#client, identity, { duration, wait, onLost });
-        if (watcher) watcher.fencingToken = lease.handle.token;
+        const lease = await acquireLease(this.#client, identity, { duration, wait, bestEffortToken: this.#bestEffortToken, onLost });
+        if (watcher) watcher.fencingToken = lease.handle.token ?? undefined;
         return lease;
       } catch (error) {
         throw this.#libraryError(error);
@@ -359,7 +364,7 @@ export function defineRedlock(library) {
     #bind(lock, lease, duration, settings) {
       const leaseEnd = Date.now() + Math.min(Math.floor(lease.handle.validFor()), this.#validity(duration, settings));
       lease.lock = markAcquired(lock);
-      return Object.assign(lock, { expiration: Math.min(lock.expiration, leaseEnd), fencingToken: lease.handle.token });
+      return Object.assign(lock, { expiration: Math.min(lock.expiration, leaseEnd), fencingToken: lease.handle.token ?? undefined });
     }
 
     /**
@@ -383,7 +388,7 @@ export function defineRedlock(library) {
      */
     #libraryError(cause) {
       // Some programs take every error for a held lock.
-      if (cause instanceof Invalid) warnOnce(`redlockd refused a call: ${cause.message}`);
+      if (cause instanceof Invalid || cause instanceof NotAllowed) warnOnce(`redlockd refused a call: ${cause.message}`);
       if (cause instanceof Invalid || cause instanceof library.ExecutionError) return cause;
       const vote = cause instanceof Contended || cause instanceof Lost ? new library.ResourceLockedError(cause.message) : cause;
       this.emit("error", vote);

@@ -1,13 +1,13 @@
 // redlockd's side of the drop-in's locks. Like the library, it identifies a lock by its keys and value.
 
 import { INTERNALS } from "../client.js";
-import { Invalid, Lost, lostError, sanitize } from "../errors.js";
+import { Invalid, Lost, NotAllowed, lostError, sanitize } from "../errors.js";
 import { fixedSpec } from "../fixed-lease.js";
 import { RELEASED_BY_VALUE } from "../revoke.js";
 import { ownerLabel } from "../settings.js";
 import { sha256 } from "./names.js";
 import { trackRelease } from "./pending-releases.js";
-import { SEVERAL_RESOURCES_REMEDY } from "./refusals.js";
+import { SEVERAL_RESOURCES_REMEDY, warnAboutLaterStages } from "./refusals.js";
 
 /** @import { Client } from "../client.js" */
 /** @import { FixedLeaseHandle } from "../types.js" */
@@ -40,9 +40,9 @@ const ownerSuffix = (value) => ` #${sha256(value).slice(0, 32)}`;
  * Acquires a lease for `duration`. `onLost` is called if it has a `lock`, and may end before that time.
  * @param {Client} client
  * @param {LockIdentity} identity
- * @param {{ duration: number, wait: number, onLost: (error: Error) => void }} options
+ * @param {{ duration: number, wait: number, bestEffortToken?: boolean, onLost: (error: Error) => void }} options
  */
-export async function acquireLease(client, identity, { duration, wait, onLost }) {
+export async function acquireLease(client, identity, { duration, wait, bestEffortToken, onLost }) {
   const { backend, owner } = client[INTERNALS]();
   const { names, value } = identity;
   const key = keyOf(identity);
@@ -62,7 +62,9 @@ export async function acquireLease(client, identity, { duration, wait, onLost })
   };
 
   try {
-    const handle = await backend.lockFixed(fixedSpec(names, duration, wait, ownerLabel(owner, ownerSuffix(value))), observer);
+    const spec = fixedSpec(names, duration, wait, ownerLabel(owner, ownerSuffix(value)));
+    spec.bestEffortToken = bestEffortToken;
+    const handle = await backend.lockFixed(spec, observer);
     /** @type {HeldLease} */
     const lease = { handle, isLost: hasEnded, lock: undefined };
     if (!hasEnded) held.set(key, lease);
@@ -85,14 +87,19 @@ export function requireLease(identity) {
 
 /**
  * Ends the lease of `value`, or any lease, for a stage that must also work without a proxy.
- * Resolves to whether it did, and never rejects.
+ * Resolves to whether it did. Rejects only with `NotAllowed`, if a denial may have left the lease.
  * @type {(client: Client, name: string, value?: string) => Promise<boolean>}
  */
 export async function tryRevoke(client, name, value) {
   try {
     const holder = value === undefined ? { reason: "released by name" } : { reason: RELEASED_BY_VALUE, ownerSuffix: ownerSuffix(value) };
     return await client[INTERNALS]().backend.revoke({ name, retryFor: FAILOVER_TIMEOUT, ...holder });
-  } catch {
+  } catch (error) {
+    if (!(error instanceof NotAllowed)) return false;
+    // A proxy also denies the release of a free name, which is the usual case in this stage.
+    const isFree = value === undefined && await client.leader(name).then((owner) => owner === null, () => false);
+    if (!isFree) throw error;
+    warnAboutLaterStages(error.message);
     return false;
   }
 }

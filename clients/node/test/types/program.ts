@@ -50,3 +50,36 @@ redlockd.lock("a", { reentrant: true });
 new Client("http://host:50051");
 // @ts-expect-error `name` is read-only
 redlockd.lock("a").then((lock) => { lock.name = "b"; });
+
+export async function tokens(client: Client, isOptional: boolean, untyped: any, required: redlockd.LockOptions): Promise<number[]> {
+  const options = { ttl: 10_000, bestEffortToken: true };
+  const optional: redlockd.TokenOptions = {};
+  // @ts-expect-error the token may be null
+  (await client.lock("a", { bestEffortToken: true })).token.toFixed();
+  // @ts-expect-error the token may be null
+  (await client.tryLock("a", { bestEffortToken: isOptional }))?.token.toFixed();
+  // @ts-expect-error the token may be null
+  (await client.attach("id", optional)).token.toFixed();
+  // @ts-expect-error the token may be null
+  await redlockd.using("a", options, ({ token }) => token.toFixed());
+  // @ts-expect-error the token may be null
+  await client.lead("a", options, ({ token }) => token.toFixed());
+  // @ts-expect-error the work requires a token
+  client.wrap("a", options, (lease: Lease) => lease.token);
+  // @ts-expect-error the token may be null
+  new RedlockdCoordinator(client, { bestEffortToken: true }).lease({ date: new Date() })?.token.toFixed();
+  // @ts-expect-error the option is a boolean
+  await client.lock("a", { bestEffortToken: "yes" });
+
+  const inferred: Awaited<ReturnType<Client["lock"]>> = await client.lock("a", untyped);
+  const leases = [inferred, await client.lock("a", required), await client.lock("a", { bestEffortToken: false })];
+  return [...leases.map(({ token }) => token), await client.using<number>("a", required, ({ token }) => token)];
+}
+
+/** A subclass and a stub need not know about `bestEffortToken`. */
+export class Logged extends Client {
+  override lock(name: string, options?: redlockd.LockOptions): Promise<Lease> {
+    return super.lock(name, options);
+  }
+}
+export const stub = (lease: Lease): Pick<Client, "lock"> => ({ lock: async () => lease });
