@@ -9,7 +9,8 @@ import { FakeService } from "./testing.js";
 
 const service = process.env.CONFORMANCE_DOUBLE === "1" ? new FakeService() : undefined;
 const newClient = () => service?.client() ?? new Client();
-const client = newClient();
+// The clients are created on first use, so that a command reports invalid settings.
+let client;
 let rival;
 const leases = new Map();
 /** The running blocks. `end` ends a block's work, and `runInside` calls a function in its context. */
@@ -21,7 +22,7 @@ const emit = (id, is, more) => process.stdout.write(`${JSON.stringify({ id, is, 
 
 const aborted = async (signal) => signal.aborted || once(signal, "abort");
 
-const clientFor = (command) => (command.rival ? (rival ??= newClient()) : client);
+const clientFor = (command) => (command.rival ? (rival ??= newClient()) : (client ??= newClient()));
 
 /** The error with which the work fails when a command requests that. */
 class WorkFailed extends Error {}
@@ -41,7 +42,8 @@ function fail(id, error) {
 function options({ id, ttl, wait, owner, shared, and, subtree, slots, notice, reason, reentrant, ...command }) {
   cancels.set(id, new AbortController());
   const times = { ttl, wait, notice, atMostEvery: command.at_most_every, atMostFor: command.at_most_for };
-  return { ...times, owner, shared, and, subtree, slots, reason, ...reentrant && { reentrant }, signal: cancels.get(id).signal };
+  const bestEffortToken = command.best_effort_token;
+  return { ...times, owner, shared, and, subtree, slots, reason, bestEffortToken, ...reentrant && { reentrant }, signal: cancels.get(id).signal };
 }
 
 async function hold(id, lock) {
@@ -94,7 +96,7 @@ const commands = {
 
   async attach(command) {
     const { id, lock_id: lockId, ttl, notice, at_most_for: atMostFor } = command;
-    await hold(id, await clientFor(command).attach(lockId, { ttl, notice, atMostFor }));
+    await hold(id, await clientFor(command).attach(lockId, { ttl, notice, atMostFor, bestEffortToken: true }));
   },
 
   async detach({ id }) {
@@ -112,9 +114,9 @@ const commands = {
     emit(id, "downgraded");
   },
 
-  async close({ id }) {
-    await client.close();
-    emit(id, "closed");
+  async close(command) {
+    await clientFor(command).close();
+    emit(command.id, "closed");
   },
 
   async release({ id, failed }) {
@@ -151,13 +153,17 @@ const commands = {
     emit(command.id, "leader", { owner: await clientFor(command).leader(command.name) });
   },
 
+  async force_release(command) {
+    emit(command.id, "forced", { was_held: await clientFor(command).forceRelease(command.name) });
+  },
+
   lose({ id, name }) {
     service.lose(name);
     emit(id, "done");
   },
 
-  outage({ id, on }) {
-    service.isAvailable = !on;
+  outage({ id, on, counter }) {
+    service[counter ? "issuesTokens" : "isAvailable"] = !on;
     emit(id, "done");
   },
 };
@@ -167,5 +173,5 @@ for await (const line of createInterface({ input: process.stdin })) {
   Promise.resolve(command).then(commands[command.do]).catch((error) => fail(command.id, error));
 }
 await Promise.allSettled([...leases.values()].map((lock) => lock.release()));
-await Promise.all([client.close(), rival?.close()]);
+await Promise.all([client?.close(), rival?.close()]);
 process.exit(0);

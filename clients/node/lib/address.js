@@ -46,7 +46,7 @@ export function address(text, { caFile, certFile, tokenFile }) {
   const { origin, protocol, hostname } = new URL(full);
   if (isBare && tokenFile && protocol === "http:" && !LOOPBACK.test(hostname)) {
     const shown = sanitize(trimmed);
-    throw new Invalid(`${shown}: with a bearer token, the address needs a scheme; write https://${shown}, or http://${shown} to send the token unencrypted`);
+    throw new Invalid(`${shown}: the token would be sent unencrypted; write https://${shown}, or http://${shown} if the network encrypts it`);
   }
   return origin;
 }

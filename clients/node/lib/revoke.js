@@ -49,11 +49,12 @@ export async function revoke(context, { name, reason, ownerSuffix, retryFor = RE
   const { ending, others = [] } = revoked.response ?? {};
   if (!ending) return false;
 
-  const deletions = [ending, ...others].map(({ lease }) => deleteLease(context, { name, reason, ifLease: lease }, retryOptions(context, RETRY_TIMEOUT)));
-  await Promise.all(deletions).catch((error) => {
-    error.message = `the lock was revoked, but may stay held until its lease or hold expires: ${error.message}`;
-    throw error;
-  });
+  for (const { lease } of [...others, ending]) {
+    await deleteLease(context, { name, reason, ifLease: lease }, retryOptions(context, RETRY_TIMEOUT)).catch((error) => {
+      error.message = `the lock was revoked, but may stay held until its lease or hold expires: ${error.message}`;
+      throw error;
+    });
+  }
   return true;
 }
 

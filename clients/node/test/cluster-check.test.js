@@ -37,7 +37,7 @@ function caller(t, { port }) {
   };
 }
 
-const REFUSED = { error: "DNS is slow or down, and the last known address belongs to another cluster", mayHaveRun: false };
+const REFUSED = { error: "DNS is slow or down, and the last known address has another cluster ID", mayHaveRun: false };
 
 test("another installation at the old address refuses, until DNS leads to the new one", async (t) => {
   const old = await installation(t, PRODUCTION);

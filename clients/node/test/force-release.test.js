@@ -30,7 +30,7 @@ test("only a request that names a lease frees it", simulated(async (sim) => {
   assert.equal(await client.forceRelease("a", { reason: "replaced" }), true);
   const request = { name: "a", reason: "replaced" };
   const freeing = (ifLease) => ({ ...request, ifLease, now: true });
-  assert.deepEqual(sim.calls("Revoke").map(({ message }) => message), [freeing(NO_LEASE), request, freeing("7"), freeing("8")]);
+  assert.deepEqual(sim.calls("Revoke").map(({ message }) => message), [freeing(NO_LEASE), request, freeing("8"), freeing("7")]);
 }));
 
 for (const [name, response] of Object.entries({ ...FAILURES, "a holder without a lease ID": { ending: {} } })) {
