@@ -56,14 +56,17 @@ export interface LockOptions {
   signal?: AbortSignal;
 }
 
-/** The option that makes the fencing token optional. Every method that returns a lease accepts it. */
+/**
+ * The option that makes the fencing token optional. Every method that provides a lease accepts it,
+ * and infers `BestEffort` from its value. `unknown` stands for a call without the option.
+ */
 export interface TokenOptions<BestEffort = boolean> {
   /**
    * Whether to accept a lease without a fencing token while none can be issued, as during an outage
    * of the counter server. Its `token` is then `null`. Such a holder never fences out its
    * predecessor, so do not use this on a name whose other holders rely on tokens. Default: false.
    */
-  bestEffortToken?: BestEffort & boolean;
+  bestEffortToken?: BestEffort & (unknown extends BestEffort ? false : boolean);
 }
 
 /** The type of `Lease.token`, which includes `null` if `bestEffortToken` may be true. */

@@ -76,10 +76,12 @@ export async function tokens(client: Client, isOptional: boolean, untyped: any, 
   return [...leases.map(({ token }) => token), await client.using<number>("a", required, ({ token }) => token)];
 }
 
-/** A subclass and a stub need not know about `bestEffortToken`. */
+/** A subclass, a wrapper and a stub need not know about `bestEffortToken`. */
 export class Logged extends Client {
   override lock(name: string, options?: redlockd.LockOptions): Promise<Lease> {
     return super.lock(name, options);
   }
 }
+export const forward = (...args: Parameters<Client["lock"]>): Promise<Lease> => redlockd.lock(...args);
+export const run = (options: Parameters<Client["using"]>[1]) => redlockd.using("a", options, ({ token }) => token.toFixed());
 export const stub = (lease: Lease): Pick<Client, "lock"> => ({ lock: async () => lease });
