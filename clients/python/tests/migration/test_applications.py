@@ -74,7 +74,7 @@ class Applications(unittest.TestCase):
             redis_py.install(stage=stage, namespace="shop", client=client)
             with cache.lock("report", timeout=60):
                 self.assertFalse(cache.lock("report").acquire(blocking=False))
-                self.assertEqual(self.redis.exists("site:1:report"), stage != "redlockd")
+                self.assertEqual(bool(self.redis.keys("site:1:report")), stage != "redlockd")
                 self.assertEqual(client.leader("shop/0/site:1:report") is not None, stage != "redis")
             self.assertFalse(cache.lock("report").locked())
 
