@@ -62,6 +62,11 @@ fn layers_with_servers(args: &DevArgs, cluster: &Cluster, urls: &str) -> Layers 
     layers.set_default("drain_delay", "0s".to_owned(), Origin::Dev);
     // Keep the startup summary readable: each node logs several lines at the info level.
     layers.set_default("log.level", "warn".to_owned(), Origin::Dev);
+    // In a container, even the developer's own commands come from another address. An access file
+    // that is being tried out stays enforced.
+    if layers.value("access.file").is_none_or(|file| file.is_empty()) {
+        layers.set_default("access.enforce", "false".to_owned(), Origin::Dev);
+    }
 
     layers.set("nodes.urls", urls.to_owned(), Origin::Dev);
     if let Some(fence) = &cluster.fence {

@@ -10,9 +10,11 @@ use redlockd_engine::membership::preflight::PLAINTEXT_TOKENS;
 use serde_json::json;
 use tokio::sync::Notify;
 
+use super::exposure;
 use crate::config::ProxyConfig;
 use redlockd_api::access::AccessPolicy;
 use redlockd_api::access::authorization::AccessRules;
+use redlockd_api::access::default_policy::DefaultPolicy;
 use redlockd_api::access::file::AccessFile;
 use redlockd_api::telemetry::audit::{AuditFields, AuditLog};
 
@@ -32,7 +34,12 @@ pub fn load_rules(
         let opened = AuditLog::open(path, config.audit.leases, coordinator.name(), env, metrics);
         opened.map(Arc::new).map_err(|error| format!("audit.file {}: {error}", path.display()))
     });
-    Ok(AccessRules { file: access(config, coordinator)?, audit: audit.transpose()? })
+    let default = DefaultPolicy::new(
+        exposure::default_rules(config),
+        coordinator.env().clone(),
+        coordinator.metrics().clone(),
+    );
+    Ok(AccessRules { file: access(config, coordinator)?, default, audit: audit.transpose()? })
 }
 
 /// Fails if clients would send bearer tokens in plaintext to a non-loopback port, unless

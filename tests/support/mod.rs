@@ -19,6 +19,7 @@ pub mod old_version;
 mod platform;
 mod ports;
 mod preload;
+pub mod private_network;
 mod process;
 mod proxy;
 mod proxy_builder;

@@ -1,5 +1,6 @@
 //! The admin HTTP server: `/metrics`, `/livez`, `/readyz` and the status page.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,7 +61,7 @@ pub async fn serve(listener: TcpListener, acceptor: Arc<ConnectionAcceptor>, adm
                 return;
             };
 
-            let service = TowerToHyperService::new(admin.router(&stream));
+            let service = TowerToHyperService::new(admin.router(&stream, acceptor.listener()));
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(IDLE_TIMEOUT)
@@ -78,7 +79,7 @@ pub struct AdminService {
     registry: Arc<Registry>,
     /// The access rules for `/metrics` and `/readyz?verbose`. `None` leaves both endpoints public.
     rules: Option<AccessRules>,
-    /// The credentials of the connected client. Empty unless access rules protect the metrics.
+    /// The credentials of the connected client.
     peer_credentials: Arc<PeerCredentials>,
     /// The status page, if it is enabled.
     pages: Option<StatusPages>,
@@ -97,13 +98,14 @@ impl AdminService {
     }
 
     /// Builds the router for one connection, bound to that connection's credentials.
-    fn router(self, stream: &ClientStream) -> Router {
-        let peer_credentials = if self.rules.is_some() {
-            Arc::new(stream.peer_credentials())
-        } else {
-            self.peer_credentials
-        };
-        let pages = self.pages.as_ref().map(|pages| pages.routes(stream)).unwrap_or_default();
+    fn router(self, stream: &ClientStream, listener: IpAddr) -> Router {
+        let peer_credentials = Arc::new(stream.peer_credentials(listener));
+        let is_tls = matches!(stream, ClientStream::Tls(_));
+        let pages = self
+            .pages
+            .as_ref()
+            .map(|pages| pages.routes(peer_credentials.clone(), is_tls))
+            .unwrap_or_default();
         Self { peer_credentials, ..self }.monitoring_routes().merge(pages)
     }
 

@@ -13,7 +13,7 @@ use redlockd_engine::nodes::node_identity::{ClusterId, DataLossPolicy};
 
 use super::Parser::{Entries, Text};
 use super::{ConfigValueKind, GroupRule, Key, Setting, parse};
-use crate::config::LogFormat;
+use crate::config::{LogFormat, PageMode};
 
 /// Defines a [`Setting`] constant for each declaration, and lists all of them in [`KEYS`].
 ///
@@ -70,12 +70,13 @@ settings! {
                free port",
     }
 
-    PAGE: bool {
+    PAGE: PageMode {
         path: "page",
-        parser: Text(parse::boolean),
+        parser: Text(|text| parse::choice(text, &PageMode::CHOICES)),
         default: "true",
         shape: ConfigValueKind::Number,
-        help: "Serve the status page, which shows lock names and their holders",
+        help: "Serve the status page, which shows lock names and their holders: true, false or \
+               public. Other machines get it only with public, access.file or page_hosts",
     }
 
     PAGE_HOSTS: Vec<String> {
@@ -83,7 +84,8 @@ settings! {
         parser: Entries(parse::host_names),
         shape: ConfigValueKind::List,
         help: "Additional host names allowed for the status page, such as a reverse proxy's. IP \
-               addresses, local names and this machine's host name are always allowed",
+               addresses, local names and this machine's host name are always allowed. Setting \
+               it opens the page to other machines",
     }
 
     CORS_ORIGINS: Vec<String> {
@@ -150,8 +152,8 @@ settings! {
     TLS_CLIENT_CA_FILE: Option<PathBuf> {
         path: "tls.client_ca_file",
         parser: Text(parse::existing_file),
-        help: "PEM file with the CAs used to verify client certificates. Clients are asked for a \
-               certificate but can connect without one",
+        help: "PEM file with the CAs used to verify client certificates. Without access.file, \
+               every client over TCP needs a certificate",
     }
 
     TLS_PLAINTEXT: bool {
@@ -175,7 +177,7 @@ settings! {
         path: "access.file",
         parser: Text(parse::existing_file),
         help: "TOML file that defines client identities and permissions, reloaded when it changes. \
-               Without it, every client has full access",
+               Without it, only this machine may free a lock at once or change the cluster",
     }
 
     ACCESS_ENFORCE: bool {
@@ -184,7 +186,7 @@ settings! {
         default: "true",
         shape: ConfigValueKind::Number,
         help: "Reject requests that access.file does not allow. If false, they are logged but \
-               still served",
+               still served. Without access.file, false gives other machines full access",
     }
 
     ACCESS_PROTECT_METRICS: bool {

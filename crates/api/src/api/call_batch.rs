@@ -34,7 +34,7 @@ impl Api {
         proto::CallBatchRequest { calls }: proto::CallBatchRequest,
         new_context: impl Fn() -> RequestContext,
     ) -> Result<(proto::CallBatchResponse, Vec<Grant>), ApiError> {
-        new_context().authorizer.authenticate()?;
+        new_context().authorizer.may_use_lock_id()?;
         check_batch_length("calls", calls.len())?;
 
         let outcomes = join_all(calls.into_iter().map(|call| self.run_call(call, new_context())));
@@ -63,7 +63,7 @@ impl Api {
         }
 
         let authorizer = new_context().authorizer;
-        authorizer.authenticate()?;
+        authorizer.may_use_lock_id()?;
         let visible = authorizer.visibility();
 
         let mut prefixes = BTreeSet::new();

@@ -21,7 +21,7 @@ impl Api {
         proto::RenewBatchRequest { renewals }: proto::RenewBatchRequest,
         new_context: impl Fn() -> RequestContext,
     ) -> Result<proto::RenewBatchResponse, ApiError> {
-        new_context().authorizer.authenticate()?;
+        new_context().authorizer.may_use_lock_id()?;
         check_batch_length("renewals", renewals.len())?;
 
         let responses =

@@ -1,6 +1,7 @@
 //! Accepts client connections over TCP and the Unix socket, and serves them until shutdown.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,6 +83,7 @@ pub async fn serve(
         .with_keepalive_retries(Some(3));
     let server = ApiServer {
         services,
+        listener: acceptor.listener(),
         connections: GracefulShutdown::new(),
         http2: http2(threads.len()),
         http1: http1(),
@@ -107,6 +109,7 @@ pub async fn serve(
 
 struct ApiServer {
     services: GrpcRouter,
+    listener: IpAddr,
     connections: GracefulShutdown,
     http2: http2::Builder<RequestExecutor>,
     http1: http1::Builder,
@@ -155,13 +158,14 @@ impl ApiServer {
         let http2 = self.http2.clone();
         let http1 = self.http1.clone();
         let ended = self.ended.clone();
+        let listener = self.listener;
         thread.spawn(async move {
             let _permit = permit;
 
             let established = tokio::select! {
                 biased;
                 () = ended.cancelled() => None,
-                established = establish(&services, handshake) => established,
+                established = establish(&services, listener, handshake) => established,
             };
             let Some((stream, version)) = established else { return };
 
@@ -192,10 +196,11 @@ impl ApiServer {
 /// Completes the handshake, records the peer's credentials and detects the HTTP version.
 async fn establish(
     services: &GrpcRouter,
+    listener: IpAddr,
     handshake: impl Future<Output = Option<ClientStream>>,
 ) -> Option<(FairReader<ClientStream>, HttpVersion)> {
     let stream = handshake.await?;
-    services.record_credentials(&stream);
+    services.record_credentials(stream.peer_credentials(listener));
 
     let mut stream = services.fair_reader(stream);
     let detection = http_version::detect_version(&mut stream);

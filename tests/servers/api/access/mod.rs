@@ -16,6 +16,7 @@ use crate::support::certificates::Certificates;
 use crate::support::*;
 
 mod audit;
+mod defaults;
 mod handshakes;
 mod limits;
 pub mod permissions;
@@ -109,10 +110,10 @@ async fn tls_port_serves_tls_clients_and_rejects_misconfigured_ones() {
     let url = format!("https://{}", proxy.grpc);
 
     let ca = ["--ca-file", path_str(&files.ca)];
-    for identity in [&[][..], &["--cert-file", path_str(&cert), "--key-file", path_str(&key)]] {
-        let output = acquire(&url, &[&ca[..], identity].concat());
-        assert_eq!(output.code, 0, "{}", output.stderr);
-    }
+    let identity = ["--cert-file", path_str(&cert), "--key-file", path_str(&key)];
+    let output = acquire(&url, &[&ca[..], &identity].concat());
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    assert_contains(&acquire(&url, &ca).stderr, &["client certificate is required"]);
 
     let client = Client::builder([url.clone()])
         .ca_file(&files.ca)
