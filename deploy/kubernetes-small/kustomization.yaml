@@ -7,7 +7,8 @@
 #
 #   kubectl exec -n locks deployment/redlockd -- redlockd bootstrap --config /etc/redlockd/redlockd.toml
 #
-# The Redis pods need three machines. To upgrade from 0.1.4 or older, follow CHANGELOG.md.
+# The Redis pods need three machines and a default StorageClass. ../kubernetes/README.md has the
+# operator commands, such as `unhold`. Before an upgrade, follow CHANGELOG.md.
 #
 # This setup has no TLS, passwords or access file. Every pod in the namespace can take any lock, and
 # a network policy blocks all other pods.

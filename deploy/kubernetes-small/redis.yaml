@@ -1,5 +1,5 @@
-# Three independent Redis primaries, each on its own machine. They have no persistence,
-# because a restarted node is resynced from the others.
+# Three independent Redis primaries, each on its own machine. Their append-only files keep long holds,
+# such as the markers of daily jobs, through a restart of all three.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -28,6 +28,8 @@ spec:
         runAsNonRoot: true
         runAsUser: 999
         runAsGroup: 999
+        # The group that owns the volume.
+        fsGroup: 999
         seccompProfile: {type: RuntimeDefault}
       # An evicted pod waits for a free machine. If it joined another Redis pod, it would stay there,
       # and the failure of that machine would stop all locking.
@@ -42,27 +44,40 @@ spec:
           image: redis:7
           # The network policy restricts access. Eviction is disabled, because it would delete
           # locks.
-          args: [redis-server, --protected-mode, "no", --save, "", --maxmemory, 64mb, --maxmemory-policy, noeviction]
+          args: [redis-server, --protected-mode, "no", --maxmemory, 64mb, --maxmemory-policy, noeviction,
+                 --save, "", --appendonly, "yes", --appendfsync, always]
+          workingDir: /data
+          volumeMounts:
+            - {name: data, mountPath: /data}
           ports:
             - {name: redis, containerPort: 6379}
-          # The pod is ready only while it votes: a proxy has written its membership record, and the
-          # record shows no recovery in progress. The disruption budget therefore blocks the next
-          # eviction until the locks have been copied to this pod.
+          # The pod is ready only while it votes: its membership record names this process, not the
+          # one that wrote the append-only file, and shows no recovery in progress. The disruption
+          # budget therefore blocks the next eviction until the locks have been copied to this pod.
           readinessProbe:
             exec:
               command:
                 - sh
                 - -c
-                - redis-cli GET redlockd:member | grep '^redlockd/' | grep -qv ' joining='
+                - |
+                  id=$(redis-cli INFO server | grep -o '^run_id:[0-9a-f]*') &&
+                    redis-cli GET redlockd:member | grep " run_id=${id#run_id:} " | grep -qv ' joining='
             periodSeconds: 2
             timeoutSeconds: 2
           resources:
             requests: {cpu: 50m, memory: 32Mi}
-            limits: {memory: 128Mi}
+            # A rewrite of the append-only file can copy the whole data set.
+            limits: {memory: 256Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 1Gi}
 ---
 apiVersion: v1
 kind: Service

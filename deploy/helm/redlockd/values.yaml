@@ -16,8 +16,9 @@ redis:
   # One server, several independent ones, or one redis+cluster:// or redis+sentinel:// URL, without
   # passwords. Required unless the variable REDLOCKD_NODES_URLS or configFile has the URLs.
   urls: []
-  # `resume` continues at once after Redis has lost data, and can grant a lost lock twice. `wait`
-  # stops locking for limits.max_ttl. Empty follows the stored policy, which starts as `wait`.
+  # By default, locking stops for limits.max_ttl after Redis has lost data. `resume` continues at
+  # once, and can grant a lost lock twice. Set it only for an anonymous server, a cache that evicts
+  # keys, or a service that hides its failovers (docs/redis-setups.md).
   onDataLoss: ""
   passwordSecret: {name: "", key: password}
   sentinelPasswordSecret: {name: "", key: password}
@@ -30,6 +31,9 @@ tls:
 
 # The access file (docs/access-control.md). Without it, every pod can take every lock.
 accessSecret: {name: "", key: access.toml}
+
+# Admits only this namespace to the API, and only the namespace `monitoring` to the metrics.
+networkPolicy: {enabled: false}
 
 # Further keys of redlockd.toml (docs/configuration.md). They are stored in a ConfigMap.
 # An IPv6 cluster needs `listen` and `metrics_listen` (see README.md).

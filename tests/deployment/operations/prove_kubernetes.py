@@ -1,14 +1,15 @@
-"""Applies the manifests to a private Kubernetes API server and scheduler. No container runs."""
+"""Applies the manifests to a private Kubernetes control plane. No container runs."""
 
 import json
 import secrets
 
-from harness import REPO, CommandError, SandboxTest, create_certificate, run, wait_until
+from harness import REPO, CommandError, SandboxTest, code_block, create_certificate, run, wait_until
 
 from . import manifests
 from .manifests import Document, only
 
 RELEASE_0_1_4 = "dbe9e5da"
+RELEASE_0_1_9 = "89fb42d0"
 
 
 class ControlPlane(SandboxTest):
@@ -70,7 +71,7 @@ class ControlPlane(SandboxTest):
 
     def test_manifests(self) -> None:
         # The checks share the API server, which is slow to start.
-        for check in [self.check_chart, self.check_upgrade, self.check_drain]:
+        for check in [self.check_chart, self.check_upgrade, self.check_drain, self.check_added_volumes]:
             with self.subTest(check.__name__):
                 check()
 
@@ -81,6 +82,7 @@ class ControlPlane(SandboxTest):
             "passwords": manifests.documented_values("A password for each node"),
             "sidecar": manifests.documented_values("Expiring tokens"),
             "openshift": manifests.documented_values("OpenShift"),
+            "isolated": manifests.documented_values("Network policy"),
         }
         for name, values in releases.items():
             stdin = json.dumps(manifests.REQUIRED_VALUES | values)
@@ -92,11 +94,14 @@ class ControlPlane(SandboxTest):
             del pod["spec"]["securityContext"]
             self.assertRaisesRegex(CommandError, "violates PodSecurity", self.create_pod, "root", pod)
 
-    def check_upgrade(self) -> None:
+    def apply_old_overlay(self, commit: str) -> None:
         archive = self.directory / "old.tar"
-        run("git", "-C", REPO, "archive", "--output", archive, RELEASE_0_1_4, "deploy")
+        run("git", "-C", REPO, "archive", f"--prefix={commit}/", "--output", archive, commit, "deploy")
         run("tar", "-xf", archive, "-C", self.directory)
-        self.kubectl("apply", "-k", self.directory / "deploy/kubernetes-small")
+        self.kubectl("apply", "-k", self.directory / commit / "deploy/kubernetes-small")
+
+    def check_upgrade(self) -> None:
+        self.apply_old_overlay(RELEASE_0_1_4)
 
         old_objects = {name: self.get(name) for name in ["deployment/redlockd", "configmap/redlockd"]}
         for mode in [[], ["--server-side", "--force-conflicts"]]:
@@ -113,6 +118,8 @@ class ControlPlane(SandboxTest):
     def check_drain(self) -> None:
         self.start("kube-scheduler", f"--kubeconfig={self.kubeconfig}", "--secure-port=0", "--leader-elect=false")
         template = only("StatefulSet", manifests.kustomize(manifests.SMALL))["spec"]["template"]
+        # The StatefulSet's controller would add a claim, which no provisioner could bind here.
+        template["spec"]["volumes"] = [{"name": "data", "emptyDir": {}}]
         for name in "abc":
             metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
             self.create("Node", {"metadata": metadata, "status": {"capacity": {"cpu": 4, "memory": "8Gi", "pods": 9}}})
@@ -134,6 +141,37 @@ class ControlPlane(SandboxTest):
 
         self.kubectl("uncordon", drained)
         wait_until(lambda: self.machine_of("a") == drained, "the pod returns", retry_on=(CommandError,))
+
+    def check_added_volumes(self) -> None:
+        """Follows the documented upgrade of Redis pods without volumes."""
+        self.kubectl("delete", "pods,statefulsets", "--all", "--force")
+        self.apply_old_overlay(RELEASE_0_1_9)
+        flags = [f"--kubeconfig={self.kubeconfig}", "--secure-port=0", "--leader-elect=false"]
+        self.start("kube-controller-manager", *flags, "--controllers=statefulset,garbagecollector")
+
+        def claims() -> list[list[str]]:
+            pods = (self.get(f"pod/redlockd-redis-{number}")["spec"] for number in range(3))
+            return [[volume["persistentVolumeClaim"]["claimName"] for volume in pod.get("volumes", [])] for pod in pods]
+
+        def wait_for_claims(count: int) -> None:
+            expected = [[f"data-redlockd-redis-{number}"] if number < count else [] for number in range(3)]
+            wait_until(lambda: claims() == expected, f"{count} of the pods have a volume", retry_on=(CommandError,))
+
+        def pod_ids() -> str:
+            return self.kubectl("get", "pods", "-o", "jsonpath={.items[*].metadata.uid}")
+
+        wait_for_claims(0)
+        old_pods = pod_ids()
+        self.assertRaisesRegex(CommandError, "Forbidden|immutable", self.kubectl, "apply", "-k", manifests.SMALL)
+
+        upgrade = code_block("deploy/kubernetes/README.md", "sh", "--cascade=orphan")
+        run("sh", "-ec", upgrade, env=self.env, cwd=REPO)
+        self.assertEqual(pod_ids(), old_pods)
+
+        # No kubelet would complete an eviction.
+        for number in range(3):
+            self.kubectl("delete", f"pod/redlockd-redis-{number}", "--force")
+            wait_for_claims(number + 1)
 
     def machine_of(self, pod: str) -> str:
         return str(self.get(f"pod/{pod}")["spec"].get("nodeName", ""))
