@@ -8,9 +8,9 @@
 # This is a demonstration. In production, each node needs its own machine. The file has no
 # `version:`, so that it works with both `docker compose` v2 and docker-compose 1.29.
 #
-# Ports are published on loopback only, because any client that reaches a proxy can take any lock.
-# Redis is not published. PROXY1_PORT, PROXY1_METRICS_PORT, PROXY2_PORT, PROXY2_METRICS_PORT and
-# PROMETHEUS_PORT change the host ports. With 0, Docker picks a port, which `docker compose port
+# Ports are published on loopback only, because any client that reaches a proxy can take or free any
+# lock. Redis is not published. PROXY1_PORT, PROXY1_METRICS_PORT, PROXY2_PORT, PROXY2_METRICS_PORT
+# and PROMETHEUS_PORT change the host ports. With 0, Docker picks a port, which `docker compose port
 # proxy-1 50051` prints.
 
 x-redis: &redis
@@ -24,8 +24,13 @@ x-proxy: &proxy
   environment:
     REDLOCKD_LISTEN: 0.0.0.0:50051
     REDLOCKD_METRICS_LISTEN: 0.0.0.0:9464
+    # The Docker host is not a local peer of a container. These two let it, and every other caller,
+    # run operator commands such as `redlockd unhold NAME`, and read the status page.
+    REDLOCKD_ACCESS_ENFORCE: "false"
+    REDLOCKD_PAGE: public
     REDLOCKD_NODES_URLS: redis://redis-1:6379,redis://redis-2:6379,redis://redis-3:6379,redis://redis-4:6379,redis://redis-5:6379
     # `down` and `up` restart all nodes at once, after which `wait` would grant nothing for 5 minutes.
+    # `resume` can grant a lost lock twice. These servers lose none, because they sync every write.
     REDLOCKD_NODES_ON_DATA_LOSS: resume
     REDLOCKD_FENCING_URL: redis://redis-fence:6379
     # Six servers sync to one disk here. Nodes on separate machines can use the default timeouts.

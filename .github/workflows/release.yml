@@ -97,7 +97,7 @@ jobs:
         run: |
           docker run --detach --name redis redis:7
           docker run --detach --name proxy --network container:redis --read-only "redlockd:$ARCHITECTURE" \
-            serve --nodes-urls redis://127.0.0.1:6379 --nodes-on-data-loss resume
+            serve --nodes-urls redis://127.0.0.1:6379 --nodes-bootstrap now
           trap 'docker logs proxy' EXIT
           timeout 60 sh -c 'until docker exec proxy redlockd acquire release; do sleep 1; done'
       - uses: actions/upload-artifact@v6

@@ -12,6 +12,8 @@ from .redis_server import Redis
 from .sandbox import LOCALHOST, Sandbox
 
 RESUME = ("--nodes-on-data-loss", "resume")
+#: The README's setting for one server.
+ONE_SERVER_VARIABLES = {"REDLOCKD_LIMITS_MAX_TTL": "1m"}
 #: With this timeout, a busy machine does not look like a failing node.
 PATIENT = ("--nodes-timeout", "20s")
 
@@ -33,7 +35,7 @@ def start_proxy(sandbox: Sandbox, *arguments: object, env: Mapping[str, str] | N
 
 def one_server(sandbox: Sandbox, *flags: object) -> Setup:
     node = Redis(sandbox)
-    return Setup([node], start_proxy(sandbox, "serve", "--nodes-urls", node.url, *RESUME, *flags))
+    return Setup([node], _bootstrap_and_serve(sandbox, node.url, *flags, env=ONE_SERVER_VARIABLES))
 
 
 def three_servers(sandbox: Sandbox, *flags: object) -> Setup:
@@ -53,6 +55,7 @@ def redis_cluster(sandbox: Sandbox, *flags: object) -> Setup:
     return Setup(shards, _bootstrap_and_serve(sandbox, f"redis+cluster://{LOCALHOST}:{shards[0].port}", *flags))
 
 
-def _bootstrap_and_serve(sandbox: Sandbox, urls: str, *flags: object) -> Proxy:
-    run(sandbox.binary, "bootstrap", "--nodes-urls", urls, *flags)
-    return start_proxy(sandbox, "serve", "--nodes-urls", urls, *flags)
+def _bootstrap_and_serve(sandbox: Sandbox, urls: str, *flags: object, env: Mapping[str, str] | None = None) -> Proxy:
+    variables = {"REDLOCKD_NODES_URLS": urls, **(env or {})}
+    run(sandbox.binary, "bootstrap", *flags, env=variables)
+    return start_proxy(sandbox, "serve", *flags, env=variables)

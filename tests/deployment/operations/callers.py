@@ -13,6 +13,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
+from unittest import mock
 
 import grpc  # type: ignore[import-untyped]
 import redlockd
@@ -46,6 +47,12 @@ class CallFailed(Exception):
 class Caller(Protocol):
     def acquire(self, name: str, deadline: float = DEADLINE) -> Release:
         """Acquires a lock that nobody else requests, and renews it until its release."""
+
+
+def ignore_http_proxies(sandbox: Sandbox) -> None:
+    """Keeps grpcio from sending its calls to an HTTP proxy that the environment names, until `sandbox` ends."""
+    variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+    sandbox.enter_context(mock.patch.dict(os.environ, variables, clear=True))
 
 
 def generate_stub(directory: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from harness import REPO, run
+from harness import REPO, require, run
 
 Document = dict[str, Any]
 
@@ -54,3 +54,23 @@ def only(kind: str, documents: list[Document]) -> Document:
 
 def proxy_pod(documents: list[Document]) -> Document:
     return dict(only("Deployment", documents)["spec"]["template"])
+
+
+def mount_config(documents: list[Document], secrets: dict[str, dict[str, str]], directory: Path) -> list[str]:
+    """Writes the chart's volume to `directory`/volume, and returns the proxy's arguments with that path."""
+    pod = proxy_pod(documents)["spec"]
+    (container,) = pod["containers"]
+    mount = container["volumeMounts"][0]
+    config_source, *secret_sources = pod["volumes"][0]["projected"]["sources"]
+    volume = directory / "volume"
+    volume.mkdir()
+
+    config_map = only("ConfigMap", documents)
+    require(config_source["configMap"]["name"] == config_map["metadata"]["name"], "the pod mounts the ConfigMap")
+    for name, text in config_map["data"].items():
+        (volume / name).write_text(text.replace(mount["mountPath"], str(volume)))
+
+    for source in secret_sources:
+        for item in source["secret"]["items"]:
+            (volume / item["path"]).write_text(secrets[source["secret"]["name"]][item["key"]])
+    return [argument.replace(mount["mountPath"], str(volume)) for argument in container["args"]]

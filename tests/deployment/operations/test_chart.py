@@ -21,28 +21,13 @@ from harness import (
 )
 
 from . import manifests
-from .manifests import Document, documented_values, only, proxy_pod, render_chart
+from .manifests import Document, documented_values, kustomize, mount_config, only, proxy_pod, render_chart
 
 
 class Chart(SandboxTest):
-    def mount(self, documents: list[Document], secrets: dict[str, dict[str, str]]) -> list[str]:
-        """Writes the pod's volume to a directory, and returns the arguments with that path."""
-        pod = proxy_pod(documents)["spec"]
-        (container,) = pod["containers"]
-        mount = container["volumeMounts"][0]
-        config_source, *secret_sources = pod["volumes"][0]["projected"]["sources"]
-        volume = self.directory / "volume"
-        volume.mkdir()
-
-        config_map = only("ConfigMap", documents)
-        self.assertEqual(config_source["configMap"]["name"], config_map["metadata"]["name"])
-        for name, text in config_map["data"].items():
-            (volume / name).write_text(text.replace(mount["mountPath"], str(volume)))
-
-        for source in secret_sources:
-            for item in source["secret"]["items"]:
-                (volume / item["path"]).write_text(secrets[source["secret"]["name"]][item["key"]])
-        return [argument.replace(mount["mountPath"], str(volume)) for argument in container["args"]]
+    def bootstrap_and_serve(self, arguments: list[str], env: dict[str, str] | None = None) -> Proxy:
+        run(BINARY, "bootstrap", *arguments[1:], *PATIENT, env=env)
+        return start_proxy(self.sandbox, *arguments, *PATIENT, env=env)
 
     def assert_probes_succeed(self, documents: list[Document], proxy: Proxy) -> None:
         (container,) = proxy_pod(documents)["spec"]["containers"]
@@ -53,10 +38,8 @@ class Chart(SandboxTest):
         urls = [Redis(self.sandbox).url for _ in range(3)]
         config = {"threads": 2, "limits": {"max_inflight": 1_000_000}, "nodes": {"key_prefix": 'a"&b:'}}
         documents = render_chart(redis={"urls": urls}, config=config)
-        arguments = self.mount(documents, {})
 
-        run(BINARY, "bootstrap", *arguments[1:])
-        proxy = start_proxy(self.sandbox, *arguments, *PATIENT)
+        proxy = self.bootstrap_and_serve(mount_config(documents, {}, self.directory))
         self.assertIn("granted", proxy.call("Acquire", name="job", ttl="200s"))
         self.assert_probes_succeed(documents, proxy)
 
@@ -73,9 +56,8 @@ class Chart(SandboxTest):
         }
 
         password = {"name": "redis", "key": "redis-password"}
-        values = {"urls": [redis.url], "onDataLoss": "resume", "passwordSecret": password}
-        documents = render_chart(redis=values, **manifests.SECURE_VALUES)
-        proxy = start_proxy(self.sandbox, *self.mount(documents, secrets), *PATIENT)
+        documents = render_chart(redis={"urls": [redis.url], "passwordSecret": password}, **manifests.SECURE_VALUES)
+        proxy = self.bootstrap_and_serve(mount_config(documents, secrets, self.directory))
         self.assert_probes_succeed(documents, proxy)
 
         acquire = [BINARY, "acquire", "job", "--server", f"https://127.0.0.1:{proxy.port}", "--ca-file", certificate]
@@ -83,13 +65,13 @@ class Chart(SandboxTest):
         self.assertTrue(run(*acquire, "--token-file", token).startswith("granted"))
 
     def test_each_node_has_its_own_password_from_a_secret(self) -> None:
-        documents = render_chart(redis={"onDataLoss": "resume"}, **documented_values("A password for each node"))
+        documents = render_chart(redis={}, **documented_values("A password for each node"))
         (variable,) = proxy_pod(documents)["spec"]["containers"][0]["env"]
         self.assertIn("secretKeyRef", variable["valueFrom"])
 
         ports = {password: Redis(self.sandbox, "--requirepass", password).port for password in ("one", "two", "three")}
         urls = ",".join(f"redis://:{password}@127.0.0.1:{port}" for password, port in ports.items())
-        proxy = start_proxy(self.sandbox, *self.mount(documents, {}), *PATIENT, env={variable["name"]: urls})
+        proxy = self.bootstrap_and_serve(mount_config(documents, {}, self.directory), {variable["name"]: urls})
         self.assertIn("granted", proxy.call("Acquire", name="job", ttl="200s"))
 
     def test_the_sidecar_shares_the_token_file_and_has_an_account(self) -> None:
@@ -110,7 +92,7 @@ class Chart(SandboxTest):
     def test_a_lease_outlasts_the_tokens_in_the_urls_of_a_sidecars_file(self) -> None:
         nodes = [Redis(self.sandbox) for _ in range(3)]
         file = self.directory / "sidecar.toml"
-        arguments = self.mount(render_chart(redis={"onDataLoss": "resume"}, configFile=str(file)), {})
+        arguments = mount_config(render_chart(redis={}, configFile=str(file)), {}, self.directory)
         settings = (self.directory / "volume/redlockd.toml").read_text()
 
         def issue_tokens(signature: str) -> None:
@@ -125,13 +107,32 @@ class Chart(SandboxTest):
             staged.replace(file)
 
         issue_tokens("first")
-        proxy = start_proxy(self.sandbox, *arguments, *PATIENT)
+        proxy = self.bootstrap_and_serve(arguments)
         lock_id = proxy.call("Acquire", name="job", ttl="200s")["granted"]["lockId"]
 
         issue_tokens("second")
         for node in nodes:
             self.assertGreater(int(node.command("CLIENT", "KILL", "USER", "proxy")), 0)
         wait_until(lambda: "renewed" in proxy.call("Renew", lockId=lock_id, ttl="200s"), "a renewal succeeds")
+
+    def test_the_defaults_keep_the_policy_and_the_maximum_ttl(self) -> None:
+        def config(**values: object) -> str:
+            return str(only("ConfigMap", render_chart(**values))["data"]["redlockd.toml"])
+
+        self.assertNotRegex(config(), "on_data_loss|max_ttl")
+        self.assertIn('on_data_loss = "resume"', config(redis={"urls": ["redis://cache"], "onDataLoss": "resume"}))
+
+    def test_the_network_policy_admits_the_same_callers_as_the_overlay(self) -> None:
+        # An upgrade with --reuse-values lacks the key.
+        for documents in (render_chart(), render_chart(networkPolicy=None)):
+            self.assertNotIn("NetworkPolicy", [document["kind"] for document in documents])
+
+        documents = render_chart(**documented_values("Network policy"))
+        policy = only("NetworkPolicy", documents)["spec"]
+        overlay = [document for document in kustomize(manifests.SMALL) if document["metadata"]["name"] == "redlockd"]
+        self.assertEqual(policy["ingress"], only("NetworkPolicy", overlay)["spec"]["ingress"])
+        self.assertEqual(policy["podSelector"]["matchLabels"], proxy_pod(documents)["metadata"]["labels"])
+        self.assertEqual(policy["policyTypes"], ["Ingress"])
 
     def test_the_platform_may_assign_the_ids(self) -> None:
         default = proxy_pod(render_chart())["spec"]

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from harness import (
     PATIENT,
-    RESUME,
     Host,
     Redis,
     SandboxTest,
@@ -59,12 +58,17 @@ class Ipv6(SandboxTest):
 
         def check() -> None:
             redis = Redis(self.pod, host="::1")
-            flags = ["--config", file, "--nodes-urls", f"redis://[::1]:{redis.port}", *RESUME, *PATIENT]
+            flags = ["--config", file, "--nodes-urls", f"redis://[::1]:{redis.port}", *PATIENT]
+            run(self.sandbox.binary, "bootstrap", *flags)
             proxy = self.pod.spawn("proxy", [self.sandbox.binary, "serve", *flags])
 
             for host in [f"[{POD_ADDRESS}]", "127.0.0.1"]:
                 url = f"http://{host}:{ports[probe['port']]}{probe['path']}"
                 proxy.wait_until(partial(get, url), f"{url} succeeds")
                 run(self.sandbox.binary, "acquire", host, "--wait", "60s", "--server", f"http://{host}:{ports['grpc']}")
+
+            # The documented `kubectl exec` uses the default address, which the listener sees as IPv4-mapped.
+            run(self.sandbox.binary, "hold", "deploy", "--for", "1h")
+            run(self.sandbox.binary, "unhold", "deploy")
 
         self.pod.start_thread(check).result()

@@ -6,14 +6,11 @@ from itertools import accumulate
 from harness import (
     BINARY,
     PATIENT,
-    RESUME,
     Proxy,
-    Redis,
     SandboxTest,
     one_server,
     redis_cluster,
     run,
-    start_proxy,
     three_servers,
 )
 
@@ -56,16 +53,16 @@ class HealthyUse(Replay):
 
     def use(self, proxy: Proxy) -> None:
         """Runs one minute's work: most callers skip a held lock or a finished job, and one may wait."""
-        lock_id = proxy.call("Acquire", name="job", ttl="200s", wait="60s")["granted"]["lockId"]
+        lock_id = proxy.call("Acquire", name="job", ttl="60s", wait="60s")["granted"]["lockId"]
         for _ in range(20):
-            self.assertIn("contended", proxy.call("Acquire", name="job", ttl="200s"))
+            self.assertIn("contended", proxy.call("Acquire", name="job", ttl="60s"))
 
-        cron = [BINARY, "run", "--server", proxy.address, "--ttl", "200s", "-n", "-E", "0"]
+        cron = [BINARY, "run", "--server", proxy.address, "--ttl", "60s", "-n", "-E", "0"]
         for _ in range(2):
             run(*cron, "job", "--", "true")
             run(*cron, "--once-per", "day", "report", "--", "true")
 
-        self.assertIn("renewed", proxy.call("Renew", lockId=lock_id, ttl="200s"))
+        self.assertIn("renewed", proxy.call("Renew", lockId=lock_id, ttl="60s"))
         proxy.call("Release", lockId=lock_id)
 
     def assert_quiet(self, proxy: Proxy) -> None:
@@ -78,13 +75,13 @@ class HealthyUse(Replay):
 
 class ShortOutage(Replay):
     def test_a_renewal_during_a_hang_raises_an_alert_and_colours_the_tile(self) -> None:
-        redis = Redis(self.sandbox)
-        proxy = start_proxy(self.sandbox, "serve", "--nodes-urls", redis.url, *RESUME)
-        lock_id = proxy.call("Acquire", name="job", ttl="200s", wait="60s")["granted"]["lockId"]
+        setup = one_server(self.sandbox)
+        proxy = setup.proxy
+        lock_id = proxy.call("Acquire", name="job", ttl="60s", wait="60s")["granted"]["lockId"]
         before = proxy.scrape()
 
-        redis.process.send_signal(signal.SIGSTOP)
-        self.assertRaises(OSError, proxy.call, "Renew", lockId=lock_id, ttl="200s")
+        setup.nodes[0].process.send_signal(signal.SIGSTOP)
+        self.assertRaises(OSError, proxy.call, "Renew", lockId=lock_id, ttl="60s")
 
         counters = {name: value for name, value in proxy.scrape().items() if COUNTER.search(name)}
         inputs = [series(name, f"{before.get(name, 0):f}x15 {value:f}x5") for name, value in counters.items()]

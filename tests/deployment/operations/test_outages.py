@@ -4,7 +4,6 @@ Every outage has its own three nodes, counter server and two proxies. Its caller
 so do two outages, because they mostly wait for a TTL to pass.
 """
 
-import os
 import re
 import signal
 import time
@@ -13,7 +12,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from unittest import mock
 
 from harness import (
     LOCALHOST,
@@ -30,7 +28,7 @@ from harness import (
     wait_until,
 )
 
-from .callers import DEADLINE, TTL, CallFailed, Library, Release, connect_callers, generate_stub
+from .callers import DEADLINE, TTL, CallFailed, Library, Release, connect_callers, generate_stub, ignore_http_proxies
 from .monitoring import expect, repeat, run_rule_tests, series, tile_query
 
 #: The response time of a slow node, in seconds. It is well within the proxies' timeout.
@@ -213,9 +211,7 @@ class Trial:
 
 class Outages(SandboxTest):
     def test_every_way_in_through_every_outage(self) -> None:
-        # grpcio would send its calls to an HTTP proxy that the environment names.
-        variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-        self.sandbox.enter_context(mock.patch.dict(os.environ, variables, clear=True))
+        ignore_http_proxies(self.sandbox)
         generate_stub(self.directory)
 
         for index in range(0, len(OUTAGES), 2):

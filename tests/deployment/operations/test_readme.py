@@ -1,4 +1,4 @@
-"""Runs the README's main deployment and its three uses, with this sandbox's addresses in their text."""
+"""Runs the README's deployments and their three uses, with this sandbox's addresses in their text."""
 
 import os
 import re
@@ -6,7 +6,19 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from harness import LOCALHOST, PATIENT, REPO, Redis, SandboxTest, redis_cluster, require, run, start_proxy
+from harness import (
+    LOCALHOST,
+    PATIENT,
+    REPO,
+    Proxy,
+    Redis,
+    SandboxTest,
+    redis_cluster,
+    require,
+    run,
+    start_proxy,
+    wait_until,
+)
 
 #: The README's addresses. None may remain in a command, because it could lead to a real server.
 DOCUMENTED_ADDRESS = r"redis-\d|//fence|127\.0\.0\.1:(50051|9464)\b"
@@ -31,14 +43,33 @@ class Readme(SandboxTest):
         path = [str(self.sandbox.binary.parent), str(Path(sys.executable).parent), os.environ["PATH"]]
         return run("sh", "-ec", script, env={"PATH": os.pathsep.join(path)}, cwd=self.directory)
 
+    def deploy(self, script: str) -> Proxy:
+        """Runs a script that ends with `redlockd serve`. The harness runs that command, so that it can stop it."""
+        preparation, _ = script.split("redlockd serve")
+        variables = dict(re.findall(r"^(REDLOCKD_\w+)=(.*)$", self.shell(preparation + "env"), re.MULTILINE))
+        return start_proxy(self.sandbox, "serve", *PATIENT, "--fencing-timeout", "20s", env=variables)
+
+    def test_one_server_grants_no_lost_lock_again_until_its_quarantine_ends(self) -> None:
+        redis = Redis(self.sandbox)
+        (deployment,) = code_blocks("Use your own Redis")
+        (setting,) = re.findall(r"^\| One Redis server.*export `(.*?)`", (REPO / "README.md").read_text(), re.MULTILINE)
+        commands = deployment[deployment.index("redlockd bootstrap") :]
+        proxy = self.deploy(f"export REDLOCKD_NODES_URLS={redis.url} {setting}\n{commands}")
+        self.assertIn("granted", proxy.call("Acquire", name="job", ttl="60s"))
+
+        redis.kill()
+        redis.start()
+        wait_until(lambda: "joining=" in redis.command("GET", "redlockd:member"), "the quarantine starts")
+        self.assertIn(" max_ttl_ms=60000 ", redis.command("GET", "redlockd:member"))
+        self.assertRaisesRegex(OSError, "status 503", proxy.call, "Acquire", name="job")
+
+        self.shell(f"redlockd nodes end-quarantine --server {proxy.url}")
+        self.assertIn("granted", proxy.call("Acquire", name="job", wait="60s"))
+
     def test_a_deployment_with_a_counter_server_is_called_scraped_and_loaded(self) -> None:
         servers = {f"redis://{host}": Redis(self.sandbox).url for host in ("redis-1", "redis-2", "redis-3", "fence")}
         (deployment,) = code_blocks("Use your own Redis")
-
-        # The harness runs the last command itself, so that it can stop the proxy.
-        preparation, _ = localize(deployment, servers).split("redlockd serve")
-        variables = dict(re.findall(r"^(REDLOCKD_\w+)=(.*)$", self.shell(preparation + "env"), re.MULTILINE))
-        proxy = start_proxy(self.sandbox, "serve", *PATIENT, "--fencing-timeout", "20s", env=variables)
+        proxy = self.deploy(localize(deployment, servers))
         self.assertEqual(len(proxy.values("redlock_node_up")), len(servers))
         addresses = {"127.0.0.1:50051": proxy.address, "127.0.0.1:9464": proxy.status_url.removeprefix("http://")}
 

@@ -1,4 +1,4 @@
-"""Compares redlockd's default settings with redis-py's `Lock`. See tests/README.md."""
+"""Compares redlockd's default timeouts with redis-py's `Lock`. See tests/README.md."""
 
 import sys
 from pathlib import Path

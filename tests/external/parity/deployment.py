@@ -1,4 +1,4 @@
-"""The README's setups, with whatever else the events of a row need."""
+"""A row's setup, with whatever else the events of a row need."""
 
 import logging
 import math

@@ -14,6 +14,7 @@ from .events_outage import Failover, ProxyRestart, Restart
 
 RESUME = ("--nodes-on-data-loss", "resume")
 BOOTSTRAP = ("--nodes-bootstrap", "now")
+#: A plain lock continues through evictions and losses of data, as only the override does.
 ONE_SERVER = Setup("one", 1, RESUME)
 THREE_SERVERS = Setup("three", 3, BOOTSTRAP)
 README_SETUPS = (THREE_SERVERS, Setup("cluster", 3, BOOTSTRAP, is_cluster=True))

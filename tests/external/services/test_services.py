@@ -15,7 +15,7 @@ from functools import partial, partialmethod
 from itertools import pairwise
 from pathlib import Path
 
-from harness import BINARY, LOCALHOST, RESUME, CheckFailed, Redis, SandboxTest
+from harness import BINARY, LOCALHOST, RESUME, CheckFailed, Proxy, Redis, SandboxTest, code_block, execute
 from parity.server import Server, wait_until
 
 from .gateway import Gateway
@@ -187,6 +187,49 @@ for name, profile in {**IMITATIONS, **REAL}.items():
     setattr(Table, f"test_{name}", partialmethod(Table.run_profile, profile))
 
 
+class Recipe(ServiceTest):
+    """Follows the manual's commands for a managed service, which use the default policy."""
+
+    def follow(self, service):
+        """Returns the result of the bootstrap, and a proxy with the same variables that has not started."""
+        recipe = code_block("docs/redis-setups.md", "sh", "redlockd check").replace("$URL", service.url)
+        variables = dict(word.split("=", 1) for word in shlex.split(recipe.splitlines()[0])[1:])
+        bootstrap = execute(BINARY, "bootstrap", *TIMEOUT, env=variables)
+        return bootstrap, Proxy(self.sandbox, "serve", *TIMEOUT, env=variables)
+
+    def assert_grants(self, service):
+        bootstrap, proxy = self.follow(service)
+        self.succeeds(bootstrap)
+        proxy.start()
+        self.assertIn("granted", proxy.call("Acquire", name="job", wait="60s"))
+
+    def assert_refuses(self, service, remedy):
+        bootstrap, _ = self.follow(service)
+        self.assertNotEqual(bootstrap.returncode, 0)
+        self.assertIn(remedy, bootstrap.stderr)
+
+    def test_a_service_that_shows_its_restarts_and_failovers_grants_locks(self):
+        for name in ("elasticache", "memorystore", "heroku", "azure_cache_for_redis"):
+            with self.subTest(name):
+                self.assert_grants(Service(self.sandbox, IMITATIONS[name]))
+
+    def test_the_other_services_name_the_override(self):
+        for name in ("redis_cloud", "azure_managed_redis", "upstash", "dragonfly", "kvrocks"):
+            with self.subTest(name):
+                self.assert_refuses(Service(self.sandbox, IMITATIONS[name]), "resume")
+
+    def test_a_service_with_a_replica_needs_min_replicas_to_write(self):
+        service = Service(self.sandbox, IMITATIONS["elasticache"])
+        _, replica = start_server(self.sandbox, Profile())
+        replica.slaveof(LOCALHOST, service.server_port)
+        wait_until(lambda: service.admin.info().get("slave0", {}).get("state") == "online", "the replica connects")
+        self.assert_refuses(service, "min-replicas-to-write")
+
+        service.admin.config_set("min-replicas-to-write", 1)
+        wait_until(lambda: service.admin.info().get("min_slaves_good_slaves"), "the primary accepts writes")
+        self.assert_grants(service)
+
+
 class Guards(ServiceTest):
     def test_an_anonymous_server_works_only_alone_under_resume(self):
         service = Service(self.sandbox, IMITATIONS["upstash"])
@@ -270,7 +313,8 @@ class Guards(ServiceTest):
         self.token(self.serve(*self.advised_flags(f"redis://{LOCALHOST}:{port}"), *RESUME))
 
     def test_wait_recovers_from_an_eviction_without_info_in_scripts(self):
-        service = Service(self.sandbox, ENTERPRISE)
+        # With a replica, the service would hide its failovers.
+        service = Service(self.sandbox, replace(ENTERPRISE, info=ENTERPRISE.info | {"connected_slaves": "0"}))
         flags = ["--limits-max-ttl", "2s", "--limits-default-ttl", "2s", "--nodes-failover-margin", "1s"]
         proxy = self.serve(service.url, "--nodes-bootstrap", "now", *flags)
 
