@@ -57,6 +57,7 @@ const CLUSTER_RULES: DependencyRules = &[
 
 const ENGINE_RULES: DependencyRules = &[
     ("mutants", &[]),
+    ("test_shorthands", &["fencing", "keyspace", "membership", "operations", "quorum", "voting"]),
     ("lease", &[]),
     ("keyspace", &["lease"]),
     ("admission", &["keyspace", "lease"]),
@@ -71,8 +72,7 @@ const ENGINE_RULES: DependencyRules = &[
     ("inspection", &["admission", "fencing", "lease", "quorum", "voting"]),
 ];
 
-/// Cargo enforces the dependencies between crates. These rules also reject the released paths that
-/// the crate root re-exports, such as `crate::engine`.
+/// Cargo enforces the dependencies between crates.
 #[test]
 fn modules_use_only_their_allowed_dependencies() {
     for (directory, rules) in [
