@@ -69,7 +69,11 @@ pub fn match_node_list(
     let differ = difference(ours, &record.nodes);
     let min_interval_ms = longest_ms.saturating_mul(2);
     match differ[..] {
-        [_] if !was_ours && age_ms >= min_interval_ms => NodeListMatch::Follows,
+        [one] if was_ours => NodeListMatch::Not(format!(
+            "unfit: the node's stored node list has changed, and now differs in {one} from the \
+             list that this proxy uses; compare the proxies' lists with `redlockd nodes`"
+        )),
+        [_] if age_ms >= min_interval_ms => NodeListMatch::Follows,
         [one] => NodeListMatch::Not(format!(
             "unfit: the node's stored node list changed {} ago and differs in {one} from the \
              list that this proxy uses; node list changes must be at least {} apart",
@@ -171,6 +175,10 @@ mod tests {
         assert!(
             matches!(old(10_000, true), NodeListMatch::Not(_))
                 && matches!(old(20_000, true), NodeListMatch::Not(_))
+        );
+        assert!(
+            matches!(old(u64::MAX, true), NodeListMatch::Not(why) if !why.contains("ago")),
+            "a list that has never changed has no age"
         );
         assert_eq!(
             old(20_000, false),
