@@ -104,6 +104,8 @@ pub(crate) struct HoldReplicationResult {
     pub(crate) writes: usize,
     /// The number of nodes whose copy of the long hold is still missing or outdated.
     pub(crate) failures: usize,
+    /// Whether a write failed because the hold's lease had changed since it was read.
+    pub(crate) is_outdated: bool,
     /// The error of a node that did not execute its write.
     pub(crate) error: Option<NodeErrorKind>,
 }
@@ -547,7 +549,13 @@ impl<'a> HoldStore<'a> {
         }
 
         let mut outcome = HoldReplicationResult::default();
-        for (_, reply) in replies {
+        for (node, reply) in replies {
+            if let Reply::Other(found) = &reply
+                && let NodeHoldUpdate::Store(write) = reading.step(node, goal)
+            {
+                outcome.is_outdated |= write.is_outdated(found);
+            }
+
             match reply {
                 Reply::Yes | Reply::Released { .. } => outcome.writes += 1,
                 // The node knows that the hold has ended, or no longer stores the value to delete.

@@ -216,6 +216,11 @@ impl Tombstones {
         self.has_overflowed
     }
 
+    /// Returns whether a release or a deletion has freed the lock of the lease with this hash.
+    pub(crate) fn frees_lock(&self, hash: u128) -> bool {
+        self.leases.get(&hash).is_some_and(|lease| lease.is_deleted || lease.released.is_some())
+    }
+
     pub(crate) fn set_prunable(&mut self, hashes: impl Iterator<Item = u128>) {
         self.prunable = Some(hashes.collect());
     }

@@ -19,6 +19,7 @@ mod copy_comparison;
 mod index;
 mod index_cleanup;
 mod marker_deletion;
+mod quarantine;
 mod repair_thresholds;
 mod replication_write;
 mod requester_metadata;
@@ -26,6 +27,7 @@ mod requester_metadata;
 pub use copy_comparison::LockValuesByNode;
 pub use index::{HoldIndex, is_tombstone};
 pub use index_cleanup::{IndexUpdate, MAX_INDEX_SIZE, removed_members};
+pub use quarantine::QuarantineStage;
 pub use repair_thresholds::RepairThresholds;
 pub use replication_write::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
 pub use requester_metadata::HoldRequestMetadata;
@@ -64,6 +66,10 @@ enum HoldEvidence {
     ///
     /// On a node that lost data, the hold overwrites any other redlockd value.
     Surviving,
+    /// No node stores the hold, but the index lists it, and a node has evicted keys.
+    ///
+    /// The hold overwrites the same values as a surviving one.
+    Listed,
 }
 
 /// A lock that stays locked for a requested time, even after its lease has ended.
@@ -89,6 +95,11 @@ impl Hold {
     /// pruned. Writing it would end a lease that may be valid.
     pub fn may_be_pruned(&self) -> bool {
         self.evidence == HoldEvidence::MayBePruned
+    }
+
+    /// Returns whether this hold replaces one that no node stores after an eviction.
+    pub fn replaces_evicted(&self) -> bool {
+        self.evidence == HoldEvidence::Listed
     }
 
     /// Returns this hold with its lease marked as released. Call this when the lease has expired.

@@ -39,6 +39,18 @@ pub struct HoldWrite {
     pub may_be_released: bool,
 }
 
+impl HoldWrite {
+    /// Returns whether a node refused this write because the hold's own lease has changed since it
+    /// was read. `found` is the content that the node returned.
+    ///
+    /// A new read then leads to another write. Any other value keeps refusing the same one.
+    pub fn is_outdated(&self, found: &StoredLock) -> bool {
+        let replaced = self.replaces.as_ref().and_then(|old| LeaseIdentity::of(old.as_bytes()));
+        let secret = self.value.identity().key;
+        [replaced, lease_of(found)].into_iter().flatten().any(|lease| lease.key == secret)
+    }
+}
+
 /// The write that makes one node's copy of a [long hold](super) match a [`DesiredHoldState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeHoldUpdate {
@@ -80,7 +92,7 @@ impl LockValuesByNode<'_> {
         let is_overruled = match hold.evidence {
             HoldEvidence::Possible | HoldEvidence::MayBePruned => false,
             HoldEvidence::Confirmed => stored.is_guard(),
-            HoldEvidence::Surviving => {
+            HoldEvidence::Surviving | HoldEvidence::Listed => {
                 stored.is_guard() || LockValue::parse(text).is_some_and(|value| !value.is_bare())
             }
         };

@@ -49,7 +49,12 @@ fn read<'a>(index: &'a HoldIndex, nodes: &str) -> LockValuesByNode<'a> {
     for (node, word) in nodes.split(' ').enumerate().filter(|(_, word)| *word != "?") {
         let stored = (word != "-").then(|| StoredLock {
             value: Some(value(word).as_bytes().into()),
-            left_ms: Some(word.get(2..).map_or(90, |seconds| seconds.parse().unwrap()) * 1_000),
+            left_ms: Some(
+                word.get(2..)
+                    .filter(|it| !it.is_empty())
+                    .map_or(90, |seconds| seconds.parse().unwrap())
+                    * 1_000,
+            ),
             sharers: word.contains('s').into(),
         });
         reading.record(
@@ -190,6 +195,60 @@ fn one_copy_survives_a_quarantine() {
     };
     assert_eq!(after(source.surviving_copy()), "1a90 1a90 1a90 1a90 ?");
     assert_eq!(after(source.surviving_copy().map(Hold::without_lease)), "1k90 1k90 1k90 1k90 ?");
+}
+
+#[test]
+fn a_quarantine_ends_a_lease_unless_a_quorum_of_voters_may_have_renewed_it() {
+    use QuarantineStage::{Over, Running, Skipped};
+    let index = index();
+    let is_released = |nodes, stage, is_previous_quorum| {
+        read(&index, nodes).surviving_hold(stage, |_| is_previous_quorum).unwrap().is_released()
+    };
+
+    assert!(!is_released("1a - - ?", Running, false) && !is_released("1a - - ?", Skipped, false));
+    assert!(is_released("1a 1a - ?", Over, false));
+    assert!(!is_released("1a 1a - ?", Over, true));
+    assert!(!is_released("1a 1a 1a -", Over, false));
+    assert!(is_released("1a 1k 1a -", Over, true));
+
+    let mut without_votes = LockValuesByNode::new(KEY, &index, Quorum::of(1).unwrap());
+    let stored = read(&index, "1a").stored().next().map(|(_, stored)| stored.clone());
+    without_votes.record(0, stored, None);
+    assert!(without_votes.surviving_hold(Over, |_| false).unwrap().is_released());
+}
+
+#[test]
+fn a_listed_hold_is_replaced_unless_a_node_stores_it_or_a_tombstone_has_freed_its_lock() {
+    let replacement = |tombstones: [TombstoneKind; 2], nodes| {
+        let mut index = index();
+        for (kind, number) in tombstones.into_iter().zip(1..) {
+            index.add(0, &kind.member(KEY, &lease(number)), 90_000);
+        }
+        read(&index, nodes).replacement_for_evicted()
+    };
+    use TombstoneKind::{Closed, Deleted, Released};
+
+    let hold = replacement([Closed, Released], "- - -").unwrap();
+    assert!(hold.is_released() && hold.left_ms == 90_000);
+    assert_eq!(replacement([Closed, Deleted], "- g ?"), Some(hold));
+    assert_eq!(replacement([Closed, Released], "- 1k -"), None);
+    assert_eq!(replacement([Deleted, Released], "- - -"), None);
+}
+
+#[test]
+fn a_write_is_outdated_only_if_its_own_lease_has_changed() {
+    let index = index();
+    let is_outdated = |before, found| {
+        let reading = read(&index, before);
+        let goal = DesiredHoldState { hold: reading.surviving_copy(), ..goal(&reading) };
+        let NodeHoldUpdate::Store(write) = reading.step(1, &goal) else { panic!("{before}") };
+        let value = Some(String::as_bytes(&found).into());
+        write.is_outdated(&StoredLock { value, left_ms: Some(0), sharers: 0 })
+    };
+
+    assert!(is_outdated("1a90 1a10 ?", String::new()));
+    assert!(is_outdated("1a90 - ?", value("1A")));
+    assert!(!is_outdated("1a90 - ?", "another program's value".to_owned()));
 }
 
 #[test]

@@ -1,0 +1,78 @@
+//! The writes of long holds on a recovering node, and the expiry of the hold index.
+
+use redlockd_cluster::node::reserved_keys::RECORD_KEY;
+use redlockd_cluster::node::wire::resp::RespValue;
+
+use super::resync::RECOVERING;
+use super::*;
+
+const KEY: &str = "lock:a";
+const HOLD_INDEX_KEY: &str = "redlockd:holds";
+
+fn write_hold(action: &str, hold: &LockValue) -> Operation {
+    let value = hold.as_str().into();
+    Operation::WriteHold { key: KEY.into(), action: action.into(), value, ms: LONG_MS }
+}
+
+fn run(node: &mut NodeUnderTest, command: &str) -> i64 {
+    let reply = node.control.eval(&format!("return redis.call({command})"), &[]);
+    let Ok(RespValue::Integer(number)) = reply else { panic!("{command}: {reply:?}") };
+    number
+}
+
+#[tokio::test]
+async fn a_hold_replaces_other_leases_only_on_a_recovering_node() {
+    on_every_node(async |node| {
+        node.control.put(RECORD_KEY, RECOVERING, None);
+        let [hold, read, refused] = [1, 2, 3].map(|request| request_value(request, 1, 1));
+        let copy = |condition, old: &LockValue| {
+            write_hold(&format!("{condition} 0 {}", old.as_str()), &hold)
+        };
+        let put = |node: &mut NodeUnderTest, value: &LockValue| {
+            node.control.put(KEY, value.as_str().as_bytes(), Some(HALF_MS));
+        };
+
+        put(node, &refused);
+        assert_other_lease(&node.one(copy("restore", &read)).await, &refused, Some(HALF_MS));
+        assert_other_lease(&node.one(copy("joining=m", &hold)).await, &refused, Some(HALF_MS));
+        assert_eq!(node.one(copy("joining=m", &read)).await, Reply::Yes);
+        assert_held(&node.one(check(KEY, &hold)).await, Some(LONG_MS));
+
+        node.one(release(KEY, &hold)).await;
+        assert_eq!(node.one(copy("joining=m", &read)).await, Reply::Yes);
+
+        let adopted = hold.adopted(AcquireAttemptId { request: 9, attempt: 1, try_number: 1 });
+        put(node, &adopted);
+        assert_other_lease(&node.one(copy("joining=m", &read)).await, &adopted, Some(HALF_MS));
+
+        node.control.put(KEY, b"five failed logins", None);
+        let reply = node.one(copy("joining=m", &read)).await;
+        assert_other_value(&reply, Some(b"five failed logins"), None);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_hold_index_has_no_ttl_and_loses_its_expired_members() {
+    on_every_node(async |node| {
+        let ttl_of_index = format!("'PTTL', '{HOLD_INDEX_KEY}'");
+        let read_index =
+            || Operation::ReadHoldIndex { key: HOLD_INDEX_KEY.into(), cursor: "0".into() };
+        let hold = request_value(1, 1, 1);
+        node.one(acquire(KEY, &hold, LONG)).await;
+        assert_eq!(node.one(write_hold("extend", &hold)).await, Reply::Yes);
+        assert_eq!(run(node, &ttl_of_index), -1);
+
+        // Version 0.1.9 sets a TTL.
+        run(node, &format!("'PEXPIRE', '{HOLD_INDEX_KEY}', {LONG_MS}"));
+        node.one(read_index()).await;
+        assert_eq!(run(node, &ttl_of_index), -1);
+
+        run(node, &format!("'DEL', '{HOLD_INDEX_KEY}'"));
+        run(node, &format!("'ZADD', '{HOLD_INDEX_KEY}', 0, 'canary'"));
+        run(node, &format!("'ZADD', '{HOLD_INDEX_KEY}', 1, 'expired'"));
+        node.one(read_index()).await;
+        assert_eq!(run(node, &format!("'ZCARD', '{HOLD_INDEX_KEY}'")), 0);
+    })
+    .await;
+}
