@@ -228,13 +228,14 @@ impl Run<'_> {
         let mut keys = self.keys(site);
         keys.dedup_by(|one, other| one.0 == other.0);
 
-        for (key, _, expiry) in keys {
-            if (expiry.is_none() && self.setup.policy == Volatile) || !shared.one_in(one_in) {
+        for (key, ..) in keys {
+            let is_persistent = !shared.state().sites[site].server.is_volatile(&key);
+            if (is_persistent && self.setup.policy == Volatile) || !shared.one_in(one_in) {
                 continue;
             }
             if key.starts_with("lock:") {
                 self.observe(&self.setup.evicted_lock());
-            } else if expiry.is_none() {
+            } else if is_persistent {
                 self.observe(PERSISTENT_KEY);
             }
             self.record_losses(site, |lost| lost == key);

@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::node::Operation;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
+use redlockd_engine::lease::HoldMode;
 
+use crate::fake_redis::EvictionPolicy;
 use crate::faults::Fault;
 use crate::oracle::history::RunTime;
 use crate::partial::{is_lease_traffic, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
-use crate::world::proxy::LockRequest;
+use crate::world::net::NetworkRoute;
+use crate::world::proxy::{CancelSignal, LockRequest};
 use crate::world::{EU, WorldConfig};
 
 pub const TTL_MS: u64 = 1_500;
@@ -33,6 +37,14 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("hold and restarts of five nodes", 5, false, |stage| {
             boxed(hold_and_restarts(stage))
         }),
+        scenario("hold and callers that keep trying", 3, false, |stage| {
+            boxed(callers_keep_trying(stage))
+        }),
+        scenario("hold and callers that keep trying on five nodes", 5, false, |stage| {
+            boxed(callers_keep_trying(stage))
+        }),
+        scenario("evicted hold", 1, false, |stage| boxed(evicted_hold(stage))),
+        scenario("evicted hold on three nodes", 3, false, |stage| boxed(evicted_hold(stage))),
         scenario("cancelled hold", 3, false, |stage| boxed(cancelled_hold(stage))),
         scenario("hold repair", 3, false, |stage| boxed(hold_repair(stage))),
         scenario("hold and a quick rolling restart", 3, false, |stage| {
@@ -82,6 +94,29 @@ impl ScenarioDriver {
         let left =
             status.ok().and_then(|status| status.held).map_or(Duration::ZERO, |held| held.left);
         self.require("the time of the hold", left.abs_diff(HOLD) < HOLD / 100);
+    }
+
+    /// Runs `work` while a writer and a reader keep trying the lock. A grant is a violation.
+    ///
+    /// Each refused attempt sets and deletes the key on the nodes that lack the holder's value.
+    pub async fn while_callers_try(&self, proxy: usize, work: impl Future<Output = ()>) {
+        let keep_trying = async |mode| loop {
+            let request = LockRequest { mode, ..self.request("rival", LOCK, TTL_MS) };
+            let (proxy, cancel) = (self.world.proxy(proxy), CancelSignal::default());
+            let outcome = proxy.acquire(&request, &cancel, |_, _| RunTime::ZERO).await;
+            if matches!(outcome, Some(Ok(_))) {
+                return self.require("no lock for a caller that keeps trying", false);
+            }
+            // The callers hurry during a recovery, so that their keys change under its writes.
+            let longest_pause_ms = if proxy.coordinator.ready().is_ok() { 200 } else { 1 };
+            self.world.shared.sleep(self.world.shared.span(0, longest_pause_ms)).await;
+        };
+
+        tokio::select! {
+            biased;
+            () = work => {}
+            _ = join_all([HoldMode::Exclusive, HoldMode::Shared].map(keep_trying)) => {}
+        }
     }
 
     /// Starts the background repair, which simulated proxies with one group do not run by default.
@@ -174,6 +209,51 @@ async fn hold_and_restarts(stage: ScenarioDriver) {
 
     stage.lose_all_but_one().await;
     stage.require_hold(1).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Empties a majority while callers keep trying the lock of a hold.
+async fn callers_keep_trying(stage: ScenarioDriver) {
+    stage.long_hold(0, &[], HOLD).await;
+
+    // On distant nodes, a refused attempt's key stays for longer than the pause before the next one.
+    for route in stage.world.shared.state().routes.iter_mut().flatten() {
+        *route = NetworkRoute::fixed(Duration::from_millis(10));
+    }
+    stage.while_callers_try(1, stage.lose_all_but_one()).await;
+    stage.require_hold(1).await;
+}
+
+/// Lets every node evict all keys with an expiry, after a job has released its lease.
+async fn evicted_hold(stage: ScenarioDriver) {
+    let nodes = stage.world.size.nodes;
+    for site in 0..nodes {
+        stage.world.shared.state().sites[site].server.eviction_policy = EvictionPolicy::Volatile;
+    }
+    // The proxies read the policy of a new process.
+    for site in 0..nodes {
+        stage.restart_and_rejoin(site).await;
+    }
+
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    let release = stage.world.proxy(0).release(&id, HOLD).await;
+    stage.require("the release", release == Ok(ReleaseOutcome::Released));
+    stage.wait(100).await;
+
+    let now = stage.world.shared.now();
+    for host in &mut stage.world.shared.state().sites[..nodes] {
+        for (key, ..) in host.server.keys(host.wall_clock(now)) {
+            if host.server.is_volatile(&key) {
+                host.server.evict(&key);
+            }
+        }
+    }
+    stage.require("no copy after the eviction", stage.copies(0).iter().all(Option::is_none));
+
+    stage.start_repairs(1);
+    stage.wait(2 * TTL_MS).await;
+    stage.require_hold(1).await;
+    stage.require_equal_copies(0, true);
     stage.require_ended(1, &id).await;
 }
 

@@ -31,6 +31,7 @@ mod jobs;
 mod late_replies;
 mod late_tombstones;
 mod leases;
+mod list_change_faults;
 mod long_jobs;
 mod maintenance;
 mod membership;

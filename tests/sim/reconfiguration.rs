@@ -18,7 +18,7 @@ use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::WorldConfig;
 use crate::world::net::NetworkRoute;
 
-const FIVE: [usize; 5] = [0, 1, 2, 4, 5];
+pub const FIVE: [usize; 5] = [0, 1, 2, 4, 5];
 const SHORT_TTL_MS: u64 = 1_500;
 const TTL_MS: u64 = 6_000;
 
@@ -87,7 +87,7 @@ impl ScenarioDriver {
     }
 
     /// Replaces the initial proxies with two that are configured with the servers at `sites`.
-    async fn replace_proxies(&self, sites: &[usize]) -> [usize; 2] {
+    pub async fn replace_proxies(&self, sites: &[usize]) -> [usize; 2] {
         let added = [self.add_proxy(sites).await, self.add_proxy(sites).await];
         (0..self.world.size.proxies).for_each(|proxy| self.world.proxy(proxy).kill());
         added
@@ -108,12 +108,12 @@ impl ScenarioDriver {
         self.require(what, condition());
     }
 
-    async fn set_nodes(&self, proxy: usize, sites: &[usize]) -> bool {
+    pub async fn set_nodes(&self, proxy: usize, sites: &[usize]) -> bool {
         let names: Vec<Arc<str>> = sites.iter().map(|site| format!("n{site}").into()).collect();
         self.world.proxy(proxy).coordinator.weakest().set_nodes(&names).await.is_ok()
     }
 
-    async fn wait_for_list(&self, proxy: usize, sites: &[usize]) {
+    pub async fn wait_for_list(&self, proxy: usize, sites: &[usize]) {
         self.eventually(&format!("the list {sites:?}"), || {
             let settings = self.settings(proxy);
             let voting = self.world.proxy(proxy).coordinator.weakest().voting();

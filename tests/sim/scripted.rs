@@ -21,8 +21,8 @@ use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
 use crate::{
     client_responses, counters, distant, fairness, hold_pruning, holds, jobs, late_replies,
-    late_tombstones, leases, long_jobs, membership, migration, migration_faults, reconfiguration,
-    repairs,
+    late_tombstones, leases, list_change_faults, long_jobs, membership, migration,
+    migration_faults, reconfiguration, repairs,
 };
 
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
@@ -108,6 +108,7 @@ pub fn all() -> Vec<ScriptedScenario> {
         leases::scenarios(),
         migration_faults::scenarios(),
         reconfiguration::scenarios(),
+        list_change_faults::scenarios(),
         holds::scenarios(),
         hold_pruning::scenarios(),
         distant::scenarios(),
