@@ -218,6 +218,13 @@ class Recipe(ServiceTest):
             with self.subTest(name):
                 self.assert_refuses(Service(self.sandbox, IMITATIONS[name]), "resume")
 
+    def test_a_service_that_hides_its_failovers_works_only_with_the_advised_flags(self):
+        service = Service(self.sandbox, IMITATIONS["redis_cloud"])
+        self.assert_grants_nothing(service.url, "--nodes-bootstrap", "now")
+        self.assertIn("replication-id", self.log())
+
+        self.token(self.serve(*self.advised_flags(service.url)))
+
     def test_a_service_with_a_replica_needs_min_replicas_to_write(self):
         service = Service(self.sandbox, IMITATIONS["elasticache"])
         _, replica = start_server(self.sandbox, Profile())
@@ -313,10 +320,10 @@ class Guards(ServiceTest):
         self.token(self.serve(*self.advised_flags(f"redis://{LOCALHOST}:{port}"), *RESUME))
 
     def test_wait_recovers_from_an_eviction_without_info_in_scripts(self):
-        # With a replica, the service would hide its failovers.
+        # The manual's steps for a service that hides its failovers: no replicas, and the override of that check.
         service = Service(self.sandbox, replace(ENTERPRISE, info=ENTERPRISE.info | {"connected_slaves": "0"}))
         flags = ["--limits-max-ttl", "2s", "--limits-default-ttl", "2s", "--nodes-failover-margin", "1s"]
-        proxy = self.serve(service.url, "--nodes-bootstrap", "now", *flags)
+        proxy = self.serve(service.url, "--nodes-bootstrap", "now", "--allow-unsafe", "replication-id", *flags)
 
         service.admin.set("cached", "value", ex=3600)
         service.admin.config_set("maxmemory", 1)
