@@ -3,7 +3,8 @@
 --
 -- KEYS   a scratch key that no other client uses
 -- ARGV   1 to include the commands of the quorum counter, otherwise 0
--- Reply  1, or the error and the name of the first command that the server refuses
+-- Reply  1, or the error and the name of the first command that the server refuses. 0 if it refuses
+--        only PERSIST, which no lock needs.
 --
 -- This is a script so that no scratch key is left if the connection fails. Safe to repeat.
 
@@ -49,6 +50,6 @@ operations.p = function(key, has_quorum_counter)
     test('HSCAN', key, '0', 'COUNT', 1)
     test('DEL', key)
   end
-  return 1
+  return type(try('PERSIST', key)) == 'table' and 0 or 1
 end
 

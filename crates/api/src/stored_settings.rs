@@ -25,7 +25,10 @@ pub fn policy_difference(view: &MembershipView, group: &str) -> Option<(String, 
     let configured = view.overridden_policy()?.as_str();
     let option = group_option(group);
     let remedy = if view.has_policy_conflict() {
-        "This proxy grants no locks. Change its nodes.on_data_loss"
+        &format!(
+            "This proxy grants no locks until you choose a policy. Run `redlockd nodes \
+             on-data-loss {option}resume` if a rare second holder is acceptable"
+        )
     } else if view.wants_resume() {
         "Wait until every running proxy asks for `resume`"
     } else {

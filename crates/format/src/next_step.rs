@@ -57,6 +57,11 @@ pub(crate) fn next_step(
             Some("Wait, and make the servers' time service slew their clocks.".to_owned())
         }
         OutageCause::CounterConflict => Some("Give every proxy the same `fencing.url`.".to_owned()),
+        OutageCause::PolicyConflict => Some(format!(
+            "Run `redlockd nodes on-data-loss{0} wait`. If a rare second holder is acceptable, run \
+             `redlockd nodes on-data-loss{0} resume` instead.",
+            group_flag(&outage.group)
+        )),
         OutageCause::UnroutedPrefix => Some(
             "Add the prefix with `redlockd groups move`, or remove it from the configuration."
                 .to_owned(),

@@ -49,13 +49,15 @@ fn urgency(cause: OutageCause) -> u8 {
     match cause {
         OutageCause::Unspecified => 0,
         OutageCause::ShuttingDown => 1,
-        OutageCause::NoQuorum | OutageCause::OutOfMemory | OutageCause::Evictions => 2,
+        // A proxy with this conflict lets no quorum recover.
+        OutageCause::PolicyConflict => 2,
+        OutageCause::NoQuorum | OutageCause::OutOfMemory | OutageCause::Evictions => 3,
         OutageCause::CounterUnreachable
         | OutageCause::CounterRejectsWrites
-        | OutageCause::CounterConflict => 3,
-        OutageCause::NotBootstrapped => 4,
-        OutageCause::DataLoss | OutageCause::ClockStep => 5,
+        | OutageCause::CounterConflict => 4,
+        OutageCause::NotBootstrapped => 5,
+        OutageCause::DataLoss | OutageCause::ClockStep => 6,
         // A proxy reads the routing table only once it has a quorum.
-        OutageCause::UnroutedPrefix => 6,
+        OutageCause::UnroutedPrefix => 7,
     }
 }

@@ -3901,6 +3901,9 @@ pub enum OutageCause {
     CounterConflict = 10,
     /// The routing table lacks a prefix that the proxy's configuration assigns to the group.
     UnroutedPrefix = 11,
+    /// The `resume` policy is in effect, but neither the proxy's configuration nor an operator's
+    /// command has chosen it.
+    PolicyConflict = 12,
 }
 impl OutageCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3921,6 +3924,7 @@ impl OutageCause {
             Self::CounterRejectsWrites => "OUTAGE_CAUSE_COUNTER_REJECTS_WRITES",
             Self::CounterConflict => "OUTAGE_CAUSE_COUNTER_CONFLICT",
             Self::UnroutedPrefix => "OUTAGE_CAUSE_UNROUTED_PREFIX",
+            Self::PolicyConflict => "OUTAGE_CAUSE_POLICY_CONFLICT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3938,6 +3942,7 @@ impl OutageCause {
             "OUTAGE_CAUSE_COUNTER_REJECTS_WRITES" => Some(Self::CounterRejectsWrites),
             "OUTAGE_CAUSE_COUNTER_CONFLICT" => Some(Self::CounterConflict),
             "OUTAGE_CAUSE_UNROUTED_PREFIX" => Some(Self::UnroutedPrefix),
+            "OUTAGE_CAUSE_POLICY_CONFLICT" => Some(Self::PolicyConflict),
             _ => None,
         }
     }

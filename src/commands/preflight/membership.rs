@@ -196,7 +196,7 @@ fn marker(
     observed: Option<&ObservedServerState>,
     longest_quarantine: Duration,
 ) -> MembershipStatus {
-    // The `settings` finding covers these cases.
+    // The `settings` finding covers these cases. A proxy must start to accept the remedy.
     if view.is_standby(node) || view.has_policy_conflict() {
         return MembershipStatus::Member;
     }

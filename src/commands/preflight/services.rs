@@ -1,7 +1,7 @@
 //! Preflight checks for hosted and compatible services, which report less than Redis does.
 
 use redlockd_cluster::node::address::ServerAddress;
-use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding};
+use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding, REPLICATION_ID};
 use redlockd_engine::membership::{AnonymousServerConflict, MembershipView};
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use redlockd_engine::quorum::NodeIndex;
@@ -53,7 +53,7 @@ pub(super) fn is_service(server: &ObservedServerState) -> bool {
 pub(super) fn accept_under_resume(finding: &mut PreflightFinding) -> bool {
     let advice = match finding.name {
         "eviction" => return finding.severity == FindingSeverity::Warning,
-        "replication-id" => {
+        REPLICATION_ID => {
             "A lock that a failover loses can be granted again, without an alert. \
              Fencing tokens follow the server's clock, so they still increase"
         }

@@ -13,6 +13,7 @@ use redlockd_cluster::node::address::topology::{OWN_SENTINEL_ADDRESSES, Topology
 use redlockd_cluster::node::{
     ConnectionFailure, ConnectionStep, DiscoveredPrimary, HashSlotProblem,
 };
+use redlockd_engine::membership::effective_failover_margin;
 use redlockd_engine::membership::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
@@ -270,7 +271,7 @@ fn settings_findings(
     }
 
     if let Some(timeout) = placement.node_timeout
-        && failover_margin < 2 * timeout
+        && effective_failover_margin(failover_margin, timeout) < 2 * timeout
     {
         let needed = format_exact_duration(2 * timeout);
         let timeout = format_exact_duration(timeout);
@@ -337,14 +338,16 @@ mod tests {
 
     #[test]
     fn settings_are_reported_only_beyond_their_limits() {
-        let names = |keys, timeout_ms| {
+        let names = |keys, timeout_ms, margin| {
             let mut placement = DiscoveredPrimary::default();
             placement.keys_per_scan = keys;
             placement.node_timeout = Some(Duration::from_millis(timeout_ms));
-            let found = settings_findings(&"slot-1".into(), &placement, Duration::from_secs(30));
+            let found =
+                settings_findings(&"slot-1".into(), &placement, Duration::from_secs(margin));
             found.into_iter().map(|finding| finding.name).collect::<Vec<_>>()
         };
-        assert_eq!(names(1_000_000, 15_000), [""; 0]);
-        assert_eq!(names(1_000_001, 15_001), ["node-timeout", "scan-cost"]);
+        assert_eq!(names(1_000_000, 10_000, 20), [""; 0]);
+        assert_eq!(names(1_000_000, 60_000, 30), [""; 0], "the proxy raises the default margin");
+        assert_eq!(names(1_000_001, 10_001, 20), ["node-timeout", "scan-cost"]);
     }
 }

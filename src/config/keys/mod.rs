@@ -123,6 +123,11 @@ impl Key {
         Some(self.path.replace(['.', '_'], "-"))
     }
 
+    /// Returns whether `value` has a Redis URL with credentials.
+    pub(crate) fn may_have_password(&self, value: &str) -> bool {
+        matches!(self.shape, ConfigValueKind::Url | ConfigValueKind::Urls) && value.contains('@')
+    }
+
     /// Returns the environment variable name, such as `REDLOCKD_NODES_TIMEOUT`.
     pub fn variable(&self) -> String {
         format!("REDLOCKD_{}", self.path.replace('.', "_").to_uppercase())

@@ -245,7 +245,8 @@ settings! {
         parser: Text(parse::failover_margin),
         default: "30s",
         help: "How long an old primary may stay writable after a failover, 0s to 1h. It delays the \
-               quarantine of a promoted replica",
+               quarantine of a promoted replica. A value of 30s or more is raised to twice the \
+               cluster-node-timeout",
     }
 
     ON_DATA_LOSS: DataLossPolicy {
@@ -254,7 +255,7 @@ settings! {
         default: "wait",
         help: "Policy for a node that may have lost locks and cannot be resynced. `wait` stops \
                locking for limits.max_ttl. `resume` continues at once, and can grant a lost lock \
-               twice. It applies after a first start, or once every proxy sets it",
+               twice. A proxy with `wait` grants no locks while other proxies have stored `resume`",
     }
 
     CLUSTER_ID: Option<ClusterId> {

@@ -6,7 +6,7 @@ use redlockd::proto::{self, AcquireRequest, LockMode, NodeState, ReleaseOutcome,
 use tonic_types::StatusExt as _;
 
 /// The ACL rules that `docs/operations.md` requires for lock nodes, with no other permissions.
-const LOCK_ACL: [&str; 31] = [
+const LOCK_ACL: [&str; 32] = [
     "on",
     ">hush",
     "resetkeys",
@@ -24,6 +24,7 @@ const LOCK_ACL: [&str; 31] = [
     "+pttl",
     "+pexpire",
     "+pexpireat",
+    "+persist",
     "+zadd",
     "+zcard",
     "+zincrby",
@@ -128,6 +129,46 @@ async fn the_documented_acl_permissions_are_sufficient() {
         assert!(!node.node.contains("hush"), "{node:?}");
         assert_eq!(node.state(), NodeState::Up, "{node:?}");
     }
+}
+
+#[tokio::test]
+async fn check_reports_a_user_without_persist_who_can_still_lock() {
+    let cluster = Deployment::nodes(1).patient().without_bootstrap();
+    let node = &cluster.nodes[0];
+    let check = || {
+        let output = redlockd().args(["check", "--nodes-urls", &node.url()]).output().unwrap();
+        CommandOutput::from(output).stdout
+    };
+
+    node.cli(&["ACL", "SETUSER", "default", "-persist"]);
+    cluster.proxy().bootstrap().await;
+    assert_contains(&check(), &["Locks can be granted.", "warning permission", "+persist"]);
+    let proxy = cluster.proxy().start().await;
+    granted(&mut proxy.client().await, request_for("a")).await;
+    assert_eq!(run(&proxy, &["hold", "daily", "--for", "1d"]).code, 0);
+
+    node.cli(&["ACL", "SETUSER", "default", "+persist"]);
+    assert!(!check().contains("+persist"));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_process_list_shows_no_password_from_a_flag() {
+    let cluster = Deployment::nodes(1).counter_server().patient().without_bootstrap();
+    for server in [&cluster.nodes[0], cluster.counter()] {
+        set_acl(server, &["on", ">hush", "~*", "&*", "+@all"]);
+    }
+
+    let counter = format!("--fencing-url={}", acl_url(cluster.counter()));
+    let builder = Proxy::builder().patient().urls(&[acl_url(&cluster.nodes[0])]).flags(&[&counter]);
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
+    granted(&mut proxy.client().await, request_for("a")).await;
+
+    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", proxy.process.id()));
+    let arguments = arguments.unwrap();
+    assert!(arguments.contains("serve") && !arguments.contains("hush"), "{arguments}");
+    assert_contains(&cluster.counter().cli(&["CLIENT", "LIST"]), &["user=proxy"]);
 }
 
 #[tokio::test]

@@ -60,7 +60,6 @@ pub(super) async fn start_afresh(run: &Run) {
 
 pub(super) async fn ask_for_wait(run: &Run) {
     run.world.shared.state().resuming_proxies.remove(&LAST_PROXY);
-    run.world.shared.state().strict_proxies.insert(LAST_PROXY);
     run.restart_proxy(LAST_PROXY, false);
     run.sleep_ms(1_000, 3_000).await;
 
@@ -68,7 +67,11 @@ pub(super) async fn ask_for_wait(run: &Run) {
     run.require(job.is_none(), "a proxy with `wait` has granted a lock under `resume`");
     run.require(resumes(run), "one proxy has replaced the policy of the first start");
 
-    let groups = run.world.proxy(LAST_PROXY).coordinator.clone();
+    choose_wait(run, LAST_PROXY).await;
+}
+
+async fn choose_wait(run: &Run, proxy: usize) {
+    let groups = run.world.proxy(proxy).coordinator.clone();
     let remedy = groups.weakest().set_data_loss_policy(DataLossPolicy::Wait).await;
     run.require(remedy.is_ok(), "the unready proxy cannot change the policy");
 }
@@ -94,9 +97,15 @@ pub(super) async fn resume_at_one_proxy(run: &Run) {
     set_full(false);
     run.require(!resumes(run), "one proxy has stored `resume` beside the others");
 
-    run.world.shared.state().strict_proxies.insert(0);
     leave_last_proxy_alone(run, ROLLOUT_TIME).await;
     run.sleep_ms(2_000, 3_000).await;
+    if resumes(run) {
+        let job = Job::try_start(&run.world, 0, "job").await;
+        run.require(job.is_none(), "a proxy with `wait` has granted a lock under `resume`");
+    }
+
+    choose_wait(run, 0).await;
+    run.sleep_ms(1_500, 2_000).await;
     Job::start(&run.world, 0, "job").await;
     run.restart_servers(SurvivingData::Nothing).await;
     Job::start(&run.world, LAST_PROXY, "job").await;

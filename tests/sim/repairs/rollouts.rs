@@ -7,6 +7,7 @@ use redlockd_engine::nodes::membership_record::{EVICTED, MembershipRecord};
 use redlockd_engine::nodes::node_identity::DataLossPolicy::{self, Resume, Wait};
 
 use super::{MAX_TTL_MS, scenario};
+use crate::availability::Job;
 use crate::scripted::{ScenarioDriver, ScriptedScenario, boxed};
 
 /// The proxy that asks for `resume`. Proxy 0 sets no policy.
@@ -143,16 +144,35 @@ async fn announcements_survive(stage: ScenarioDriver) {
     }
 }
 
+async fn require_no_grant(stage: &ScenarioDriver) {
+    let job = Job::try_start(&stage.world, 0, "refused").await;
+    stage.require("no grant at the proxy without `resume`", job.is_none());
+}
+
+async fn choose_policy(stage: &ScenarioDriver, policy: DataLossPolicy) {
+    let groups = stage.world.proxy(0).coordinator.clone();
+    let stored = groups.weakest().set_data_loss_policy(policy).await;
+    stage.require("the command at the proxy without `resume`", stored.is_ok());
+}
+
+/// The proxy must neither grant locks nor start a quarantine, for which other proxies would wait.
 async fn proxy_without_a_policy(stage: ScenarioDriver) {
     start_rollout(&stage, 1_000).await;
     require_rollout(&stage).await;
 
     stage.restart_proxy(0);
     stage.wait(500).await;
-    stage.throughout(15_000, "`resume` at the new proxy", || has_policy(&stage, 0, Resume)).await;
+    require_no_grant(&stage).await;
 
     stage.world.proxy(RESUMING).kill();
-    stage.eventually("the return to `wait`", || has_policy(&stage, 0, Wait)).await;
+    stage.wait(25_000).await;
+    require_no_grant(&stage).await;
+
+    stage.world.delete_keys(0, RECORD_KEY);
+    stage.throughout(5_000, "no recovery", || stage.world.record_at(0).is_none()).await;
+
+    choose_policy(&stage, Resume).await;
+    Job::start(&stage.world, 0, "job").await;
 }
 
 async fn rollout_in_a_partition(stage: ScenarioDriver) {
@@ -160,18 +180,18 @@ async fn rollout_in_a_partition(stage: ScenarioDriver) {
     stage.restart_with_resume(RESUMING);
     require_rollout(&stage).await;
 
+    stage.eventually("the end of the partition", || has_policy(&stage, 0, Resume)).await;
+    stage.wait_for_voters(0, 1).await;
+    require_no_grant(&stage).await;
+
+    choose_policy(&stage, Wait).await;
+    Job::start(&stage.world, 0, "job").await;
     stage.eventually("the return to `wait`", || has_policy(&stage, RESUMING, Wait)).await;
 }
 
-/// Runs `redlockd bootstrap` with an explicit `wait`, while no proxy announces `resume`.
+/// Runs `redlockd bootstrap` with `resume`, while no proxy announces `wait`.
 async fn second_bootstrap(stage: ScenarioDriver) {
+    stage.world.shared.state().bootstrap_commands.insert(RESUMING);
     start_rollout(&stage, 1_000).await;
-    require_rollout(&stage).await;
-    stage.world.proxy(RESUMING).kill();
-
-    stage.world.shared.state().bootstrap_commands.insert(0);
-    stage.world.shared.state().strict_proxies.insert(0);
-    stage.restart_proxy(0);
-    stage.wait(500).await;
-    stage.throughout(25_000, "the stored policy", || has_policy(&stage, 0, Resume)).await;
+    require_wait_for(&stage, 25_000).await;
 }

@@ -173,8 +173,6 @@ pub struct WorldState {
     pub topology: topology::Topology,
     /// The proxies whose file has `on_data_loss = "resume"`.
     pub resuming_proxies: BTreeSet<usize>,
-    /// The proxies whose file has an explicit `on_data_loss = "wait"`.
-    pub strict_proxies: BTreeSet<usize>,
     /// The proxies that stand for `redlockd bootstrap`.
     pub bootstrap_commands: BTreeSet<usize>,
     seen_tokens: seen_tokens::SeenTokens,
@@ -292,7 +290,6 @@ impl World {
             has_changed_list: false,
             topology: Default::default(),
             resuming_proxies: BTreeSet::new(),
-            strict_proxies: BTreeSet::new(),
             bootstrap_commands: BTreeSet::new(),
             seen_tokens: Default::default(),
             configured_ids: BTreeMap::new(),

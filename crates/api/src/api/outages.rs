@@ -45,6 +45,7 @@ fn to_proto(group: &str, outage: Outage) -> proto::Outage {
         OutageCause::CounterUnreachable => proto::OutageCause::CounterUnreachable,
         OutageCause::CounterRejectsWrites => proto::OutageCause::CounterRejectsWrites,
         OutageCause::CounterConflict => proto::OutageCause::CounterConflict,
+        OutageCause::PolicyConflict => proto::OutageCause::PolicyConflict,
         OutageCause::UnroutedPrefix => proto::OutageCause::UnroutedPrefix,
     };
 

@@ -24,6 +24,7 @@ pub enum OutageCause {
     CounterRejectsWrites,
     CounterConflict,
     UnroutedPrefix,
+    PolicyConflict,
 }
 
 /// A condition that keeps a group from granting locks. Not offered to users.
@@ -56,6 +57,11 @@ impl Coordinator {
     /// Returns the group's outages, except those that `check` ignores.
     pub(crate) fn outages(&self, check: ReadinessCheck) -> Vec<Outage> {
         let mut outages = Vec::from_iter(self.quorum_outage(check));
+        if !check.ignores_policy
+            && let Some(conflict) = self.policy_conflict()
+        {
+            outages.push(self.outage(OutageCause::PolicyConflict, conflict));
+        }
 
         if let FencingCounter::Designated(counter) = &self.counter {
             let link = counter.link();
@@ -77,6 +83,11 @@ impl Coordinator {
             outages.push(self.outage(OutageCause::ShuttingDown, "shutting down".to_owned()));
         }
         outages
+    }
+
+    /// Returns why the data loss policy in effect forbids this proxy to grant locks, if it does.
+    pub(crate) fn policy_conflict(&self) -> Option<String> {
+        self.links.first()?.policy_conflict()
     }
 
     /// Builds an outage that affects no lock node.

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use futures::future::{join_all, join3};
 use redlockd_engine::membership::{
-    Announcement, AnnouncementReading, AnnouncementWatch, SettingFlags, StoredSettings,
+    Announcement, AnnouncementReading, AnnouncementWatch, MembershipView, SettingFlags,
+    StoredSettings,
 };
 use redlockd_engine::voting::reply::Reply;
 use tracing::{info, warn};
@@ -71,8 +72,10 @@ impl RolloutDetector<'_> {
             let readings = join_all(reads).await;
             let now = self.membership.since_epoch(self.env.now());
 
-            let watch =
-                self.watches.entry(announcement).or_insert_with(|| start_watch(announcement));
+            let watch = self
+                .watches
+                .entry(announcement)
+                .or_insert_with(|| AnnouncementWatch::new(announcement));
             for (node, reading) in quorum.members().zip(readings) {
                 watch.record(node, reading, now);
             }
@@ -117,28 +120,14 @@ impl RolloutDetector<'_> {
             max_ttl: missing.contains(&Announcement::MaxTtl),
         });
 
-        for announcement in missing {
-            if self.membership.update(|view| view.roll_out_policy(*announcement)) {
-                warn!(
-                    missing = announcement.key(),
-                    "no running proxy asks for the stored nodes.on_data_loss; storing this proxy's"
-                );
-                // If another proxy reverts the change, the next one needs new evidence.
-                self.watches.remove(announcement);
-            }
+        if missing.contains(&Announcement::Wait)
+            && self.membership.update(MembershipView::roll_out_resume)
+        {
+            warn!("no running proxy asks for the stored nodes.on_data_loss; storing `resume`");
+            // If an older proxy restores `wait`, the next change needs new evidence.
+            self.watches.remove(&Announcement::Wait);
         }
     }
-}
-
-fn start_watch(announcement: Announcement) -> AnnouncementWatch {
-    if announcement == Announcement::Resume {
-        warn!(
-            "this proxy does not set nodes.on_data_loss, and follows `resume` while another proxy \
-             asks for it, or Redis is full or evicts keys; to choose a policy, run `redlockd nodes \
-             on-data-loss resume` or `wait`"
-        );
-    }
-    AnnouncementWatch::new(announcement)
 }
 
 /// Logs each change to the settings that the nodes store. Differences at startup are logged by the

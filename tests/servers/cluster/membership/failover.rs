@@ -5,6 +5,8 @@ use nix::sys::signal::Signal;
 use super::*;
 use crate::support::fault_gate::FaultGate;
 
+const ALLOW_UNFENCED: [&str; 2] = ["--allow-unsafe", "unfenced-primary"];
+
 async fn replicate(replica: &Redis, primary: &Redis) {
     primary.cli(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
     replica.cli(&["REPLICAOF", "127.0.0.1", &primary.port.to_string()]);
@@ -128,6 +130,7 @@ async fn promote_behind_gate(cluster: &Cluster, flags: &[&str]) -> (Proxy, Fault
     let gate = FaultGate::in_front_of(cluster.nodes[0].port).await;
     let urls = [&[gate.url()], &cluster.urls()[1..]].concat();
     let builder = cluster.proxy().urls(&urls).flags(&max_ttl_flags("1s")).flags(flags);
+    let builder = builder.flags(&ALLOW_UNFENCED);
     builder.bootstrap().await;
     let proxy = builder.start().await;
 
@@ -182,9 +185,8 @@ async fn a_failback_whose_traces_redis_has_cleared_counts_as_data_loss() {
     replicate(&replica, node).await;
     node.cli(&["CONFIG", "SET", "repl-backlog-ttl", "1"]);
 
-    cluster.proxy().bootstrap().await;
+    cluster.proxy().flags(&ALLOW_UNFENCED).bootstrap().await;
     let proxy = cluster.proxy().start().await;
-    assert_contains(&proxy.log(), &["backlog-ttl", "repl-backlog-ttl is 1"]);
 
     wait_for_replicated_record(&replica, node).await;
     promote(&replica);
@@ -239,4 +241,47 @@ async fn the_only_node_needs_min_replicas_and_its_cost_is_explained() {
         (status == 503 && text.contains("start a replica")).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_unfenced_primary_prevents_only_the_first_use() {
+    let cluster = Deployment::nodes(1).patient().without_bootstrap();
+    let node = &cluster.nodes[0];
+    let replica = Redis::start(&[]);
+    replicate(&replica, node).await;
+
+    let advice = ["unsafe unfenced-primary", "min-replicas-to-write 1", &ALLOW_UNFENCED.join(" ")];
+    for words in
+        [&["bootstrap"][..], &["serve", "--listen=127.0.0.1:0", "--metrics-listen=127.0.0.1:0"]]
+    {
+        let output = redlockd().args(words).args(["--nodes-urls", &node.url()]).output().unwrap();
+        assert_contains(&CommandOutput::from(output).stderr, &advice);
+    }
+
+    node.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    cluster.proxy().bootstrap().await;
+    node.cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+    wait_for_replicated_record(&replica, node).await;
+
+    // The roles swap while no proxy runs.
+    promote(&replica);
+    replicate(node, &replica).await;
+    let name = format!("127.0.0.1:{}", node.port);
+    let flags = ["--nodes-urls", &replica.url(), "--nodes-names", &name];
+    let proxy = Proxy::builder().flags(&flags).patient().spawn().await;
+    proxy.wait_for_log("warning unfenced-primary").await;
+    wait_for_quarantine(&proxy, 0).await;
+}
+
+#[tokio::test]
+async fn a_restart_counts_as_a_failover_if_redis_soon_forgets_a_promotion() {
+    let mut cluster = Deployment::nodes(1).patient().bootstrap().await;
+    cluster.nodes[0].cli(&["SAVE"]);
+    cluster.nodes[0].kill();
+    cluster.nodes[0].restart();
+    cluster.nodes[0].cli(&["CONFIG", "SET", "repl-backlog-ttl", "60"]);
+
+    let proxy = cluster.proxy().flags(&["--nodes-failover-margin", "1h"]).spawn().await;
+    let left = std_duration(wait_for_quarantine(&proxy, 0).await.quarantine_left);
+    assert!(left.as_secs() > 3_000, "{left:?}");
 }

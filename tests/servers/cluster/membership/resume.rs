@@ -129,7 +129,7 @@ async fn wait_for_policy(proxy: &Proxy, policy: &str) {
 }
 
 #[tokio::test]
-async fn a_rollout_stores_resume_until_a_proxy_asks_for_wait() {
+async fn a_rollout_stores_resume_only_for_the_proxies_that_ask_for_it() {
     let mut cluster = Deployment::nodes(3).patient().bootstrap().await;
     let proxy = cluster.proxy().flags(&RESUME).start().await;
 
@@ -138,11 +138,69 @@ async fn a_rollout_stores_resume_until_a_proxy_asks_for_wait() {
     proxy.wait_for_voting(3).await;
     wait_for_policy(&proxy, "resume").await;
 
-    let default = cluster.proxy().start().await;
-    default.wait_for_log("follows `resume`").await;
+    let default = cluster.proxy().spawn().await;
+    assert_refuses_resume(&default).await;
+    granted(&mut proxy.client().await, request_for("other")).await;
 
-    let _explicit = cluster.proxy().flags(&["--nodes-on-data-loss", "wait"]).start().await;
+    assert_eq!(run(&default, &["nodes", "on-data-loss", "wait"]).code, 0);
     wait_for_policy(&proxy, "wait").await;
+    granted(&mut default.client().await, request_for("refused")).await;
+}
+
+async fn assert_refuses_resume(proxy: &Proxy) {
+    let remedy = "`redlockd nodes on-data-loss wait`";
+    proxy.wait_for_log("this proxy grants no locks").await;
+
+    let error = acquire_error(&mut proxy.client().await, request_for("refused")).await;
+    assert_unavailable(&error, &[remedy]);
+    assert_contains(&run(proxy, &["nodes"]).stdout, &["No locks are granted", remedy]);
+
+    let (status, text) = proxy.http_get("/readyz?exclude=full&exclude=counter").await;
+    assert!(status == 503 && text.contains(remedy), "{status}: {text}");
+}
+
+#[tokio::test]
+async fn a_proxy_from_which_resume_was_removed_keeps_leases_but_grants_nothing() {
+    for (nodes, choice) in [(1, "wait"), (3, "resume"), (5, "wait")] {
+        let mut cluster = Deployment::nodes(nodes).patient().without_bootstrap();
+        let earlier = cluster.proxy().flags(&RESUME).start().await;
+        cluster.wait_for_id().await;
+        let job = hold_on_first(nodes, &cluster, &earlier, "job").await;
+        drop(earlier);
+
+        let proxy = cluster.proxy().spawn().await;
+        proxy.wait_for_voting(nodes as u32).await;
+        assert_refuses_resume(&proxy).await;
+
+        if nodes > 1 {
+            let previous = incarnation(&cluster.nodes[0]);
+            cluster.nodes[0].kill();
+            cluster.nodes[0].restart_empty();
+            wait_for_new_incarnation(&cluster.nodes[0], previous).await;
+            proxy.wait_for_voting(nodes as u32).await;
+        }
+        for command in ["renew", "release"] {
+            let output = run(&proxy, &[command, &job.lock_id]);
+            assert_eq!(output.code, 0, "{command} on {nodes} nodes: {}", output.stderr);
+        }
+
+        assert_eq!(run(&proxy, &["nodes", "on-data-loss", choice]).code, 0);
+        granted(&mut proxy.client().await, request_for("job")).await;
+    }
+}
+
+#[tokio::test]
+async fn check_and_bootstrap_report_a_resume_that_the_configuration_lacks() {
+    let cluster = Deployment::nodes(1).patient().without_bootstrap();
+    let _proxy = cluster.proxy().flags(&RESUME).start().await;
+    cluster.wait_for_id().await;
+
+    for (command, code) in [("check", 1), ("bootstrap", 69)] {
+        let args = [command, "--nodes-urls", &cluster.nodes[0].url()];
+        let output = CommandOutput::from(redlockd().args(args).output().unwrap());
+        assert_eq!(output.code, code, "{command}");
+        assert_contains(&(output.stdout + &output.stderr), &["redlockd nodes on-data-loss wait"]);
+    }
 }
 
 #[tokio::test]
@@ -167,5 +225,7 @@ async fn a_snapshot_from_before_the_change_to_wait_does_not_resume() {
     cluster.nodes[0].restart();
 
     let proxy = cluster.proxy().flags(&BOOTSTRAP_NOW).spawn().await;
+    assert_refuses_resume(&proxy).await;
+    assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
     wait_for_quarantine(&proxy, 0).await;
 }

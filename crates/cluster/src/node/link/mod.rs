@@ -465,6 +465,11 @@ impl NodeLink {
         self.membership.as_ref().map(MembershipHandle::longest_lease)
     }
 
+    /// Returns why the data loss policy of the node's group forbids grants, if it does.
+    pub(crate) fn policy_conflict(&self) -> Option<String> {
+        self.membership.as_ref()?.policy_conflict()
+    }
+
     /// Returns the key prefixes that a resync scans, including `own`. Empty for the counter server.
     pub(crate) fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
         self.membership.iter().flat_map(|handle| handle.prefixes_to_recover(own)).collect()

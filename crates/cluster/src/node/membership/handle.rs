@@ -12,7 +12,6 @@ use redlockd_engine::nodes::node_identity::{
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
-use tracing::warn;
 
 use super::routing::RoutingTableListener;
 use super::settings_in_use::SettingsInUse;
@@ -88,6 +87,12 @@ impl MembershipHandle {
         self.membership.tolerates_evictions.load(Ordering::Relaxed)
     }
 
+    /// Returns the message of a [policy conflict](MembershipView::has_policy_conflict), if any.
+    pub(in crate::node) fn policy_conflict(&self) -> Option<String> {
+        let has_conflict = self.membership.has_policy_conflict.load(Ordering::Relaxed);
+        has_conflict.then(|| self.membership.members().policy_conflict_message())
+    }
+
     pub(in crate::node) fn checks_identity(&self) -> bool {
         self.membership.checks_identity.load(Ordering::Relaxed)
     }
@@ -100,15 +105,7 @@ impl MembershipHandle {
         // Even if this server is refused, the node has left its previous one.
         self.membership.servers.lock().forget_if_changed(self.node, &reading.run_id);
 
-        self.update(|view, node| {
-            view.on_identity(node, reading, self.elapsed(sent))?;
-            if view.revert_unwanted_rollout() {
-                warn!(
-                    "a rollout has stored `resume`, but this proxy relies on `wait`; restoring it"
-                );
-            }
-            Ok(())
-        })
+        self.update(|view, node| view.on_identity(node, reading, self.elapsed(sent)))
     }
 
     pub(in crate::node) fn due_identity_update(&self, now: Instant) -> IdentityUpdate {

@@ -35,7 +35,6 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn set_start_options(&mut self, options: StartOptions) {
         self.options = options;
-        self.policy.set_explicit(options.is_policy_explicit);
     }
 
     /// Takes the cluster ID, the policy, the highest token and the incarnation IDs from the view

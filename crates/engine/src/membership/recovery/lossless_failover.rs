@@ -153,7 +153,7 @@ impl MembershipView {
         if mutant!("proof-applies-under-resume") {
             return true;
         }
-        !self.resumes()
+        !self.resumes() && !self.has_policy_conflict()
     }
 
     /// Returns the update that lets the promoted server `new` keep the node's incarnation, or the

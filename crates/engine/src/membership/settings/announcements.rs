@@ -31,8 +31,6 @@ pub enum Announcement {
     MaxTtl,
     /// The `wait` policy.
     Wait,
-    /// A `resume` policy that a rollout has stored.
-    Resume,
 }
 
 impl Announcement {
@@ -42,13 +40,12 @@ impl Announcement {
             Self::NodeList => "redlockd:in-use:nodes",
             Self::MaxTtl => "redlockd:in-use:max-ttl",
             Self::Wait => "redlockd:in-use:wait",
-            Self::Resume => "redlockd:in-use:resume",
         }
     }
 
     /// Returns whether the setting is a data loss policy.
     pub fn is_policy(self) -> bool {
-        matches!(self, Self::Wait | Self::Resume)
+        self == Self::Wait
     }
 
     fn refresh_timeout(self) -> Duration {
@@ -173,13 +170,15 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn own_announcements(&self) -> Vec<Announcement> {
         let settings = self.settings_in_use().announcements();
-        settings.chain(self.policy.own_announcement()).collect()
+        settings.chain(self.policy.announces_wait().then_some(Announcement::Wait)).collect()
     }
 
     /// Returns the announcements that keep this proxy from changing a stored setting.
     #[doc(hidden)]
     pub fn opposing_announcements(&self) -> Vec<Announcement> {
-        let policy = self.policy.opposing_announcement().filter(|_| self.may_change_policy());
+        let may_change =
+            !self.options.is_bootstrap_command || mutant!("bootstrap-changes-the-policy");
+        let policy = (may_change && self.wants_resume()).then_some(Announcement::Wait);
         self.wanted_changes().announcements().chain(policy).collect()
     }
 
@@ -244,7 +243,7 @@ mod tests {
         fn a_lost_announcement_lasts_until_its_expiry(seen in 5..50_u64, ttl in 0..120_u64) {
             let read = |_, second| Some(if second <= seen { present(ttl) } else { absent() });
             prop_assert_eq!(missing_at(Announcement::Wait, read), Some(seen + ttl.max(7)));
-            prop_assert_eq!(missing_at(Announcement::Resume, read), Some(seen + ttl.max(11)));
+            prop_assert_eq!(missing_at(Announcement::MaxTtl, read), Some(seen + ttl.max(11)));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::known_policy::VersionedPolicy;
 use crate::fencing::BLOCK_SIZE;
-use crate::membership::{Announcement, MembershipView};
+use crate::membership::MembershipView;
 use crate::nodes::membership_record::RecordedRecovery;
 use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;
@@ -53,55 +53,46 @@ impl MembershipView {
         self.policy.overridden()
     }
 
-    /// Returns whether the proxy must grant no locks, because it requires `wait` and a first start
-    /// has stored `resume`.
+    /// Returns whether the proxy must grant no locks, because `resume` is in effect and neither its
+    /// configuration nor the command has chosen that. It still renews and releases leases.
     ///
     /// Storing `wait` instead could stop the other proxies for good on a server that evicts keys.
-    #[doc(hidden)]
     pub fn has_policy_conflict(&self) -> bool {
         self.policy.has_conflict()
     }
 
-    pub(in crate::membership) fn policy_conflict_message(&self) -> String {
+    /// Returns the cause and the remedies of a [policy conflict](Self::has_policy_conflict).
+    pub fn policy_conflict_message(&self) -> String {
         let group = match &*self.cluster.group.name {
             "" => String::new(),
             name => format!("--group {name} "),
         };
         format!(
-            "unfit: this proxy's nodes.on_data_loss is `wait`, but the nodes store `resume`. \
-             Restart this proxy with `--nodes-on-data-loss resume`, or change the policy of every \
-             proxy with `redlockd nodes on-data-loss {group}wait`"
+            "this proxy grants no locks, because the on_data_loss in effect is `resume`, which it \
+             is not configured with. Run `redlockd nodes on-data-loss {group}wait`. If a rare \
+             second holder is acceptable, run `redlockd nodes on-data-loss {group}resume` instead"
         )
     }
 
-    /// Returns whether this proxy stores `resume` once no other proxy opposes it.
-    #[doc(hidden)]
-    pub fn wants_resume(&self) -> bool {
-        self.policy.opposing_announcement() == Some(Announcement::Wait)
+    /// Returns whether this proxy must write no record, because it has a policy conflict and no
+    /// quorum. Its quarantine would stall the proxies that resume the nodes.
+    pub(in crate::membership) fn leaves_recovery_to_others(&self) -> bool {
+        self.has_policy_conflict() && !self.has_voting_quorum(self.list_quorum())
     }
 
-    /// Starts storing the configured policy if only the `missing` announcement has prevented that.
-    /// Returns whether the policy has changed.
-    #[doc(hidden)]
-    pub fn roll_out_policy(&mut self, missing: Announcement) -> bool {
-        let is_due = self.policy.opposing_announcement() == Some(missing);
+    /// Returns whether this proxy stores `resume` once no proxy announces `wait`.
+    pub fn wants_resume(&self) -> bool {
+        self.policy.wants_resume()
+    }
+
+    /// Starts storing `resume` if this proxy asks for it. Call this once the announcement of `wait`
+    /// is missing. Returns whether the policy has changed.
+    pub fn roll_out_resume(&mut self) -> bool {
+        let is_due = self.wants_resume();
         if is_due {
-            self.learn_policy(Some(self.policy.rolled_out()));
+            self.learn_policy(Some((self.policy.version() + 1, DataLossPolicy::Resume)));
         }
         is_due
-    }
-
-    /// Starts storing `wait` again if a rollout has stored `resume` although this proxy relies on
-    /// `wait`. Returns whether the policy has changed.
-    #[doc(hidden)]
-    pub fn revert_unwanted_rollout(&mut self) -> bool {
-        self.policy.must_revert_rollout()
-            && self.may_change_policy()
-            && self.roll_out_policy(Announcement::Resume)
-    }
-
-    pub(super) fn may_change_policy(&self) -> bool {
-        !self.options.is_bootstrap_command || mutant!("bootstrap-changes-the-policy")
     }
 
     /// Starts storing an operator's policy on the nodes.
@@ -126,16 +117,11 @@ impl MembershipView {
     /// Merges the policy that an accepted server stores. If no node stores one, a first start takes
     /// the configured policy, and a cluster that has been used keeps `wait`.
     pub(in crate::membership) fn learn_policy(&mut self, stored: Option<VersionedPolicy>) {
-        let had_conflict = self.has_policy_conflict();
         self.needs_broadcast |= self.policy.learn(stored, self.identity.accepted_readings());
-
-        if had_conflict != self.has_policy_conflict() {
-            self.review();
-        }
     }
 
     pub(in crate::membership) fn resumes(&self) -> bool {
-        self.policy.resumes(self.identity.has_read_voter())
+        self.policy.resumes()
     }
 
     /// Returns the Unix time in microseconds above which a resumption must restart the tokens.

@@ -61,6 +61,18 @@ fn the_only_node_waits_for_the_margin_and_the_quarantine() {
 }
 
 #[test]
+fn a_long_cluster_node_timeout_raises_the_margin_unless_that_was_lowered() {
+    for (configured, node_timeout, expected) in [(30, 15, 30), (30, 60, 120), (10, 60, 10)] {
+        let mut world = Failover::new(1, 1).world;
+        world.members.set_failover_margin(configured * SECOND);
+        world.members.on_cluster_node_timeout(0, node_timeout * SECOND);
+
+        let margin_ms = world.members.latest_start_ms(0) - world.members.nodes[0].node_ms();
+        assert_eq!(margin_ms, expected * 1_000);
+    }
+}
+
+#[test]
 fn the_wait_starts_only_when_the_old_primary_cannot_be_in_a_quorum() {
     for (nodes, needed) in [(2, 1), (3, 2), (4, 2), (5, 3)] {
         let mut failover = Failover::new(nodes, needed);
