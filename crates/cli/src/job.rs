@@ -188,9 +188,9 @@ pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
 }
 
 async fn find_marker(args: &JobArgs, period: &Period) -> Result<Option<Marker>, CliError> {
-    let name = marker::name(&args.name, period);
-    let response = hold_lookup::get(&args.client.servers, &name).await?;
-    Ok(Marker::from_response(&response))
+    let periods = period.with_overlapping_hours();
+    let found = marker::find_first(&args.client.servers, &args.name, periods).await?;
+    Ok(found.map(|(_, marker)| marker))
 }
 
 /// Returns whether a marker of `previous` may have expired, judging by the current period's marker.

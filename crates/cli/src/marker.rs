@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use redlock_proto::{GetResponse, Holder};
 
 use crate::calendar::{CalendarUnit, Period};
-use crate::{ExitCode, hold_lookup};
+use crate::{CliError, ExitCode, ServerOptions, hold_lookup};
 use redlockd_format::duration::from_proto;
 use redlockd_format::holder::end_time;
 
@@ -51,7 +51,7 @@ pub(crate) fn run_reason(period: &Period) -> String {
 pub(crate) fn is_earlier_run(holder: &Holder, period: &Period, now: Timestamp) -> bool {
     let is_earlier = match holder.reason.strip_prefix(RUN_REASON) {
         // The labels of one unit sort by time.
-        Some(label) => label < period.label.as_str(),
+        Some(label) => period.with_overlapping_hours().iter().all(|own| label < own.label.as_str()),
         None => from_proto(holder.held_for)
             .is_some_and(|age| age > period.elapsed(now) + UNLABELLED_RUN_TOLERANCE),
     };
@@ -107,6 +107,21 @@ impl Marker {
         };
         Some(Self { holder: holder.clone(), left })
     }
+}
+
+/// Returns the first of `periods` that has a marker of the job `job`, with that marker.
+pub(crate) async fn find_first(
+    servers: &ServerOptions,
+    job: &str,
+    periods: impl IntoIterator<Item = Period>,
+) -> Result<Option<(Period, Marker)>, CliError> {
+    for period in periods {
+        let response = hold_lookup::get(servers, &name(job, &period)).await?;
+        if let Some(marker) = Marker::from_response(&response) {
+            return Ok(Some((period, marker)));
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

@@ -287,6 +287,36 @@ async fn machines_with_different_clocks_run_each_period_once() {
 }
 
 #[tokio::test]
+async fn an_hourly_job_runs_once_an_hour_on_machines_whose_hours_start_at_different_times() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+    let args = |zone: &str| format!("sync --once-per hour --time-zone {zone}");
+    let at = |time: &str| machine.at(&format!("2026-12-27 {time}:00"));
+
+    let job = at("10:10").start(&args("Asia/Kolkata")).await;
+    assert_eq!(machine.attempt(&args("UTC")), "", "that run is not from an earlier period");
+
+    // A waiter finds the marker only under the lock.
+    let waiter = format!("{} -q -w 1m --owner waiter-1", args("UTC"));
+    let mut waiter = Process::spawn(&mut machine.command(&waiter, "true"));
+    wait_for_waiter(&deployment.proxy).await;
+    finish(job).await;
+    assert_eq!(waiter.wait_for_exit().await.code(), Some(CONFLICT));
+
+    for (time, zone, period) in [
+        ("10:20", "Asia/Kathmandu", ""),
+        ("10:50", "UTC", ""),
+        ("11:00", "UTC", "2026-12-27T11:00Z"),
+        ("11:20", "Asia/Kathmandu", ""),
+        ("11:30", "Asia/Kolkata", ""),
+        ("12:00", "UTC", "2026-12-27T12:00Z"),
+    ] {
+        assert_eq!(at(time).attempt(&args(zone)), period, "{time} in {zone}");
+    }
+    assert_eq!(at("12:40").job(&args("Asia/Kolkata")).code, DONE);
+}
+
+#[tokio::test]
 async fn a_run_past_midnight_is_reported_on_the_next_day_and_does_not_count_for_it() {
     let deployment = Deployment::nodes(3).patient().start().await;
     let first = Machine::new(&deployment.proxy);
