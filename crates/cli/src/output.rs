@@ -5,10 +5,12 @@
 //! the cursor or hide itself.
 
 use std::fmt::Display;
-use std::io::{self, ErrorKind, Write, stderr, stdout};
+use std::io::{self, ErrorKind, Write, stdout};
 
 use redlock_types::text;
 use serde_json::Value;
+
+use crate::stderr_queue::Stderr;
 
 /// Whether text was written to stdout, or was discarded because the reader had closed the pipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,5 +73,5 @@ pub fn written(text: &str) -> Result<WriteOutcome, String> {
 pub fn note(text: impl Display) {
     let shown = escape_lines(&format!("redlockd: {text}"));
     // Use a single write, so that output from concurrent commands does not interleave.
-    let _: io::Result<()> = stderr().lock().write_all(shown.as_bytes());
+    let _: io::Result<()> = Stderr.write_all(shown.as_bytes());
 }

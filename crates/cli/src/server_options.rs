@@ -15,8 +15,14 @@ const DEFAULT_SERVER: &str = "http://127.0.0.1:50051";
 #[derive(Args, Clone, Debug)]
 pub struct ServerOptions {
     /// Proxy address (http://, https:// or unix:/path). With a comma-separated list, the first
-    /// proxy that can serve the request is used
-    #[arg(global = true, long = "server", env = "REDLOCKD_SERVER", hide_env_values = true, default_value = DEFAULT_SERVER, value_name = "URL")]
+    /// proxy that can serve the request is used [default: http://127.0.0.1:50051]
+    #[arg(
+        global = true,
+        long = "server",
+        env = "REDLOCKD_SERVER",
+        hide_env_values = true,
+        value_name = "URL"
+    )]
     written: Vec<String>,
     #[command(flatten)]
     credentials: CredentialOptions,
@@ -92,9 +98,17 @@ impl ServerOptions {
         self.credential_error().unwrap_or_else(|| connect_error(error))
     }
 
+    /// Returns whether the flag or its variable names a proxy.
+    pub(crate) fn is_explicit(&self) -> bool {
+        self.entries().next().is_some()
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &str> {
+        self.written.iter().flat_map(|list| text::entries(list))
+    }
+
     pub(crate) fn list(&self) -> Vec<String> {
-        let servers: Vec<String> =
-            self.written.iter().flat_map(|list| text::entries(list)).map(str::to_owned).collect();
+        let servers: Vec<String> = self.entries().map(str::to_owned).collect();
         // The list may consist only of separators.
         if servers.is_empty() { vec![DEFAULT_SERVER.to_owned()] } else { servers }
     }

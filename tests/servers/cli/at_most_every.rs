@@ -1,11 +1,12 @@
 //! Tests `redlockd run --at-most-every`: a job that cron starts on many machines runs once per
 //! period.
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::run::run_job;
+use super::run::{run_command, run_job};
 use super::{CONFLICT, DONE, UNAVAILABLE, USAGE, assert_failed, assert_succeeded};
 use crate::support::*;
 
@@ -121,6 +122,48 @@ async fn failed_job_frees_the_lock_unless_also_after_failure_is_set() {
         USAGE,
         &["--at-most-every", "limits.max_hold", "35d"],
     );
+}
+
+/// The flags of a job that uses up its period whenever its command starts.
+const AT_MOST_ONCE: [&str; 3] = ["--at-most-every", "22h", "--also-after-failure"];
+
+#[tokio::test]
+async fn only_a_command_that_has_started_uses_up_its_period() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let attempt = |command: &[&str]| run_job(&deployment.proxy, &AT_MOST_ONCE, command);
+
+    assert_failed(&attempt(&["no-such-program-anywhere"]), 127, &["cannot execute no-such-"]);
+    assert_eq!(attempt(&["sh", "-c", "exit 127"]).code, 127);
+    assert_eq!(attempt(&["true"]).code, CONFLICT);
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
+async fn a_machine_at_its_process_limit_leaves_the_period_to_the_others() {
+    if !nix::unistd::getuid().is_root() {
+        return println!("skipped: only root can switch to a user without processes");
+    }
+    if !toolchains::has_program("prlimit") || redlockd_cli::platform::is_portable() {
+        return;
+    }
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let run = run_command(&[&deployment.proxy], &AT_MOST_ONCE, &["echo", "ran"]);
+    let unused_user = 1_000_000 + std::process::id();
+
+    // The limits stop the watchdog, the keeper and the command in turn.
+    for limit in 1..=3 {
+        // That user may have no access to the program's directory.
+        let mut limited = Command::new("prlimit");
+        limited.args([&format!("--nproc={limit}"), "/proc/self/fd/0"]).args(run.get_args());
+        limited.stdin(std::fs::File::open(PROGRAM).unwrap()).uid(unused_user).current_dir("/");
+
+        let output = CommandOutput::from(limited.output().unwrap());
+        assert_eq!(output.stdout, "");
+        assert_contains(&output.stderr, &["Resource temporarily unavailable"]);
+        assert!(!output.stderr.contains("panicked"), "{}", output.stderr);
+    }
+
+    assert_eq!(run_job(&deployment.proxy, &AT_MOST_ONCE, &["echo", "ran"]).stdout, "ran\n");
 }
 
 #[tokio::test]

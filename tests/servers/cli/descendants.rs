@@ -2,9 +2,11 @@
 
 use std::process::Command;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use redlockd_cli::platform;
 
-use super::run::{run_command, run_job};
+use super::run::{run_command, run_job, spawn_run, wait_for_line, wait_for_process_exit};
 use super::{DONE, assert_succeeded};
 use crate::support::*;
 
@@ -34,6 +36,70 @@ async fn a_process_whose_main_thread_has_exited_is_terminated() {
     let output = run_job(&deployment.proxy, &[], &[worker.to_str().unwrap()]);
 
     assert_terminated(&output, "worker");
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn killing_run_kills_the_processes_outside_the_group_of_the_command() {
+    if platform::is_portable() {
+        return;
+    }
+    let deployment = Deployment::nodes(1).patient().start().await;
+
+    for start in ["timeout 600", "setsid --fork env -i"] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let script = format!(r#"{start} sh -c 'echo $$ > "$0"; exec sleep 600' "$0"; sleep 600"#);
+        let command = ["sh", "-c", &script, file.path().to_str().unwrap()];
+        // Each killed run keeps a slot.
+        let mut run = spawn_run(&[&deployment.proxy], &["--slots", "2"], &command);
+        let step = wait_for_line(file.path()).await;
+
+        run.kill();
+        wait_for_process_exit(&step).await;
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn run_outlasts_any_signal_to_the_keeper() {
+    if platform::is_portable() {
+        return;
+    }
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+
+    for (script, code) in [
+        ("kill -TERM $PPID; exit 3", 3),
+        ("kill -STOP $PPID; exit 3", 3),
+        ("kill -KILL $PPID; exec sleep 600", 128 + 9),
+    ] {
+        let output = run_job(&proxy, &[], &["sh", "-c", script]);
+        assert_eq!(output.code, code, "{script}: {}", output.stderr);
+        cluster.wait_for_no_keys().await;
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn killing_run_and_the_keeper_kills_the_group_of_the_command() {
+    if platform::is_portable() {
+        return;
+    }
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+
+    // Once `run` forwards a signal, it has finished starting the command.
+    let script =
+        "sleep 600 & trap 'echo $PPID $! > $0' WINCH; kill -WINCH $REDLOCK_RUN; wait; wait";
+    let command = ["sh", "-c", script, file.path().to_str().unwrap()];
+    let mut run = spawn_run(&[&deployment.proxy], &[], &command);
+    let pids = wait_for_line(file.path()).await;
+    let (keeper, child) = pids.split_once(' ').unwrap();
+
+    run.signal(Signal::SIGSTOP);
+    kill(Pid::from_raw(keeper.parse().unwrap()), Signal::SIGKILL).unwrap();
+    run.kill();
+
+    wait_for_process_exit(child).await;
 }
 
 /// Runs `script` under a lock in new namespaces, from a shell that first runs `setup`.
@@ -134,6 +200,7 @@ async fn a_process_of_unknown_state_can_handle_a_stop_signal() {
     let script = r#"
         trap 'sleep 0.05; echo tidied' TSTP
         read -r shell _ _ run _ < /proc/self/stat
+        grep -qzx run-child /proc/$run/cmdline && read -r _ _ _ run _ < /proc/$run/stat
         mount -t tmpfs none /proc/$shell
         setsid sh -c "
             kill -TSTP $REDLOCK_RUN

@@ -11,11 +11,13 @@ mod diagnoses;
 mod drop_in_locks;
 mod environment;
 mod failures;
+mod filters;
 mod freezes;
 mod hold;
 mod list;
 mod lost_responses;
 mod nested_deadlocks;
+mod nested_runs;
 // These tests need `LD_PRELOAD`.
 #[cfg(target_os = "linux")]
 mod once_per;
@@ -25,6 +27,7 @@ mod setup_mistakes;
 mod silent_faults;
 mod terminal;
 mod top;
+mod unread_stderr;
 mod version_and_man_pages;
 mod wait_notices;
 

@@ -406,6 +406,17 @@ async fn a_lease_that_an_outage_ends_recommends_a_longer_ttl() {
 }
 
 #[tokio::test]
+async fn a_lease_that_redis_refuses_to_renew_does_not_recommend_a_longer_ttl() {
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    cluster.nodes[0].cli(&["ACL", "SETUSER", "default", "-pexpire"]);
+
+    let output = run_job(&proxy, &[], &["sleep", "600"]);
+
+    assert_failed(&output, TEMPORARY, &["allow the refused command"]);
+    assert!(!output.stderr.contains("raise --ttl"), "{}", output.stderr);
+}
+
+#[tokio::test]
 async fn a_nested_run_shares_the_lock_even_as_an_orphan() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let inner = format!(r#""$0" run -n --server {} orders/42 -- echo ran"#, deployment.proxy.url());

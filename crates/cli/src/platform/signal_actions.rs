@@ -2,9 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use nix::errno::Errno;
 use nix::libc;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, kill, sigaction};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getppid};
 
 /// Returns whether this process ignores `signal`.
 pub fn is_ignored(signal: Signal) -> bool {
@@ -19,7 +20,7 @@ pub fn is_ignored(signal: Signal) -> bool {
 }
 
 /// Gives `signal` its default action, unless it is ignored. Returns the action that it replaced.
-pub(crate) fn remove_handler(signal: Signal) -> Option<SigAction> {
+fn remove_handler(signal: Signal) -> Option<SigAction> {
     if is_ignored(signal) {
         return None;
     }
@@ -48,6 +49,20 @@ pub(crate) fn is_resumed_during(work: impl FnOnce()) -> bool {
     work();
     remove_handler(Signal::SIGCONT);
     IS_RESUMED.load(Ordering::SeqCst)
+}
+
+/// Makes this process pass each SIGCHLD on to its parent.
+pub(super) fn forward_sigchld_to_parent() -> nix::Result<()> {
+    extern "C" fn forward(_: libc::c_int) {
+        let errno = Errno::last_raw();
+        let _ = kill(getppid(), Signal::SIGCHLD);
+        Errno::set_raw(errno);
+    }
+
+    let action = SigAction::new(SigHandler::Handler(forward), SaFlags::SA_RESTART, SigSet::empty());
+    // SAFETY: the handler makes only async-signal-safe calls, and preserves `errno`.
+    #[allow(unsafe_code)]
+    unsafe { sigaction(Signal::SIGCHLD, &action) }.map(drop)
 }
 
 /// Sends `signal` to `target`, which includes this process, and bypasses this process's handler.

@@ -23,7 +23,7 @@ pub(super) const TERMINATION_SIGNALS: [Signal; 4] =
 /// The other signals that `run` handles. It forwards all but SIGTSTP.
 const OTHER_SIGNALS: [Signal; 3] = [Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGTSTP];
 
-/// Signals from the terminal that `run` handles only while the command runs.
+/// Signals from the terminal that `run` handles only once it starts the command.
 const TERMINAL_SIGNALS: [Signal; 3] = [Signal::SIGWINCH, Signal::SIGTTIN, Signal::SIGTTOU];
 
 /// How long each step of the cleanup, such as storing a marker, may take after a termination signal.
@@ -33,7 +33,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Signals {
     streams: Vec<(Signal, SignalStream)>,
     /// Whether a termination signal has arrived during the cleanup.
-    is_terminating: bool,
+    pub(super) is_terminating: bool,
     has_received_sigint: bool,
     /// The signal from the terminal that ended the command, and that the caller has not received.
     pub(super) missed_by_caller: Option<Signal>,
@@ -68,13 +68,6 @@ impl Signals {
             has_received_sigint: false,
             missed_by_caller: None,
         })
-    }
-
-    /// Gives the signals their default actions again.
-    pub(super) fn stop_listening(&mut self) {
-        for (kind, _) in self.streams.drain(..) {
-            platform::remove_handler(kind);
-        }
     }
 
     /// Waits for the next signal. Cancel safe.

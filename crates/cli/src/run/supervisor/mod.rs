@@ -1,6 +1,5 @@
 //! Supervision of the process tree started by `redlockd run`.
 
-use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
@@ -8,19 +7,23 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::WaitStatus;
 use nix::unistd::getpid;
-use redlock_client::{Lease, LossReason};
+use redlock_client::{Lease, LossReason, Lost};
 use redlock_types::clock;
 use redlock_types::text;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::Instant;
 
-use super::nested_invocation::{enclosing_lock_ids, mode};
+use super::exec_wrapper::{self, StartFailure};
+use super::nested_invocation::{enclosing_lock_ids, mode, servers};
 use super::signals::{OWN_GROUP, Signals, TERMINATION_SIGNALS, suspend_ourselves};
 use super::terminal::{self, Terminal, has_job_control};
 use super::{RunArgs, TerminationPolicy, internal_error, killed_by, until};
+use crate::error_text::is_refused_by_redis;
 use crate::output;
 use crate::platform::{self, ProcessInfo, ProcessTree};
 use crate::{CliError, ExitCode};
+
+mod leftovers;
 
 /// Minimum and maximum polling interval while waiting for the user's command and its descendants to
 /// exit.
@@ -31,17 +34,33 @@ const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::
 /// How long the command may handle a stop signal before it receives SIGSTOP.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of leftover processes that a message names.
-const MAX_LEFTOVERS_SHOWN: usize = 5;
-
 /// How the command ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CommandExit {
-    /// The command's exit code, or 75 if the lease was lost.
+    /// The command's exit code, or 75 if the lease was lost or the output was cut.
     pub(super) code: ExitCode,
     /// The termination signal that was forwarded to the command, or with which the terminal killed
     /// it. The command may then have left its work unfinished, whatever its exit code.
     pub(super) interrupted_by: Option<Signal>,
+    pub(super) completion: Completion,
+}
+
+/// How far the command got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Completion {
+    NotStarted,
+    /// The command has exited or was terminated.
+    Ended,
+    /// The command has succeeded, but a filter of its output had to be terminated.
+    OutputCut,
+}
+
+impl CommandExit {
+    /// Prints an error of `run` itself, and returns the exit that stands for it.
+    pub(super) fn after_error(error: &CliError, completion: Completion) -> Self {
+        output::note(error);
+        Self { code: error.code, interrupted_by: None, completion }
+    }
 }
 
 /// The command that `redlockd run` started, with all its descendant processes.
@@ -50,6 +69,9 @@ pub(super) struct CommandExit {
 pub(super) struct SupervisedCommand {
     name: String,
     tree: ProcessTree,
+    /// The SIGCHLD handler.
+    child_changes: SignalStream,
+    start_failure: Option<StartFailure>,
     /// Exit code of the command, or `None` while it is running.
     code: Option<ExitCode>,
     /// The signal that killed the command, if the terminal may have sent it.
@@ -68,28 +90,27 @@ impl SupervisedCommand {
         lease: &Lease,
         period: Option<&str>,
     ) -> Result<Self, CliError> {
-        let mut command = platform::own_program()
-            .map_err(|error| internal_error("cannot find the redlockd executable", &error))?;
-        command
-            .arg0("redlockd")
-            .args(["run-child", &getpid().to_string(), "--"])
-            .args(&args.command);
+        let spawn_error =
+            |error| internal_error("failed to spawn a child process for the command", &error);
+        let (mut command, start_failure) =
+            exec_wrapper::wrap(&args.command).map_err(spawn_error)?;
         set_environment(&mut command, args, lease, period);
 
         let mut terminal = Terminal::default();
-        let terminal_signals = Signals::listen_to_terminal()
-            .map_err(|error| internal_error("cannot install signal handlers", &error))?;
+        let handler_error = |error| internal_error("cannot install signal handlers", &error);
+        let terminal_signals = Signals::listen_to_terminal().map_err(handler_error)?;
+        let child_changes = signal(SignalKind::child()).map_err(handler_error)?;
         if Terminal::hands_over_early() {
             terminal.hand_over_at_spawn(&mut command);
         }
-        let tree = ProcessTree::spawn(&mut command).map_err(|error| {
-            internal_error("failed to spawn a child process for the command", &error)
-        })?;
+        let tree = ProcessTree::spawn(command).map_err(spawn_error)?;
         terminal.set_command(tree.leader);
 
         Ok(Self {
             name: lease.name().to_owned(),
             tree,
+            child_changes,
+            start_failure: Some(start_failure),
             code: None,
             killed_by_terminal: None,
             terminal,
@@ -121,8 +142,7 @@ impl SupervisedCommand {
                 text::name(&self.name),
                 list(&unreachable)
             );
-            // Write from another thread: a blocked stderr must not delay the supervision.
-            std::thread::spawn(move || output::note(text));
+            output::note(text);
         }
     }
 
@@ -144,24 +164,20 @@ impl SupervisedCommand {
                 self.name,
                 list(refusing)
             );
-            // Write from another thread: a blocked stderr must not delay killing the other
-            // processes.
-            std::thread::spawn(move || output::note(text));
+            output::note(text);
         }
     }
 
     /// Waits for the command to exit. If the lease is lost or about to expire first, terminates the
     /// command and all its descendants.
     ///
-    /// Processes that the command leaves behind are also terminated.
+    /// Returns only when the processes that the command leaves behind have ended too.
     pub(super) async fn supervise(
         &mut self,
         lease: &Lease,
         policy: TerminationPolicy,
         signals: &mut Signals,
     ) -> Result<CommandExit, CliError> {
-        let mut changes = signal(SignalKind::child())
-            .map_err(|error| internal_error("cannot install the SIGCHLD handler", &error))?;
         let mut lost = std::pin::pin!(lease.lost());
         let mut kill_at = None;
         let mut why = None;
@@ -200,12 +216,9 @@ impl SupervisedCommand {
                     Signal::SIGWINCH => self.forward_signal(signal),
                     signal => self.suspend_with_own_group(lease, signal),
                 },
-                _ = changes.recv() => drop(self.reap(lease)?),
+                _ = self.child_changes.recv() => drop(self.reap(lease)?),
             }
         }
-
-        // With a SIGTTOU handler, a message from the background would spin under `stty tostop`.
-        self.terminal_signals.stop_listening();
 
         let has_signalled = interrupted_by.is_some() || why.is_some();
         if !has_signalled {
@@ -213,50 +226,35 @@ impl SupervisedCommand {
             signals.missed_by_caller = self.killed_by_terminal;
         }
 
-        // After a lost lease, listing the processes would only delay SIGKILL.
-        let has_leftovers = why.is_none() && self.reap(lease)?;
-        let leftovers = if has_leftovers { self.tree.members() } else { Vec::new() };
-        let left = self.terminate_remaining(lease, policy, kill_at, &mut changes).await?;
-        // The last process may still be a zombie, whose group keeps the terminal.
-        self.reap(lease)?;
-
-        // Report only now: a blocked stderr could otherwise let the command outlive its lease.
-        if let Some(lost) = why {
-            let end = if left {
-                "some processes started by the command could not be terminated"
-            } else {
-                "the command was terminated"
-            };
-            let remedy = if lost.reason == LossReason::NotRenewed {
-                "; raise --ttl to outlast a longer outage or pause"
-            } else {
-                ""
-            };
-            output::note(format_args!("{}: {lost}; {end}{remedy}", text::name(&self.name)));
-        } else if !leftovers.is_empty() {
-            self.report_leftovers(&leftovers, left);
+        if let Some(error) = self.start_failure.take().and_then(StartFailure::into_error) {
+            return Ok(CommandExit::after_error(&error, Completion::NotStarted));
         }
 
-        let own = self.code.unwrap_or(ExitCode::SOFTWARE);
-        let code = if kill_at.is_some() { ExitCode::TEMPORARY } else { own };
-        Ok(CommandExit { code, interrupted_by })
+        let Some(lost) = why else {
+            let code = self.code.unwrap_or(ExitCode::SOFTWARE);
+            let exit = CommandExit { code, interrupted_by, completion: Completion::Ended };
+            return self.end_leftovers(exit, lease, policy, signals).await;
+        };
+
+        let has_survivors = self.terminate_remaining(lease, policy, kill_at).await?;
+        self.report_loss(&lost, has_survivors);
+        Ok(CommandExit { code: ExitCode::TEMPORARY, interrupted_by, completion: Completion::Ended })
     }
 
-    /// Prints which processes outlived the command, because their work may be unfinished.
-    fn report_leftovers(&self, leftovers: &[ProcessInfo], has_survivors: bool) {
-        let mut shown =
-            Vec::from_iter(leftovers.iter().take(MAX_LEFTOVERS_SHOWN).map(ProcessInfo::to_string));
-        if leftovers.len() > shown.len() {
-            shown.push(format!("{} more", leftovers.len() - shown.len()));
-        }
-
-        output::note(format_args!(
-            "{}: {} the processes that the command left running: {}; make the command wait for its \
-             background work",
-            text::name(&self.name),
-            if has_survivors { "could not terminate all" } else { "terminated" },
-            shown.join(", ")
-        ));
+    fn report_loss(&self, lost: &Lost, has_survivors: bool) {
+        let end = if has_survivors {
+            "some processes started by the command could not be terminated"
+        } else {
+            "the command was terminated"
+        };
+        let remedy = if is_refused_by_redis(&lost.detail) {
+            "; allow the refused command in Redis, and run `redlockd check` to find any others"
+        } else if lost.reason == LossReason::NotRenewed {
+            "; raise --ttl to outlast a longer outage or pause"
+        } else {
+            ""
+        };
+        output::note(format_args!("{}: {lost}; {end}{remedy}", text::name(&self.name)));
     }
 
     /// Starts terminating the command by sending the signal chosen with `--on-lost`. Returns the
@@ -277,51 +275,13 @@ impl SupervisedCommand {
         last.min(now + policy.grace)
     }
 
-    /// Terminates the processes that the command left behind. Returns whether any are still
-    /// running.
-    async fn terminate_remaining(
-        &mut self,
-        lease: &Lease,
-        policy: TerminationPolicy,
-        kill_at: Option<Instant>,
-        changes: &mut SignalStream,
-    ) -> Result<bool, CliError> {
-        if !self.reap(lease)? {
-            return Ok(false);
-        }
-
-        let kill_at = kill_at.unwrap_or_else(|| self.begin_termination(lease, policy));
-        let mut give_up_at = None;
-        while self.reap(lease)? {
-            let now = clock::now();
-            if now >= kill_at || !lease.is_valid() {
-                self.kill();
-                // Count from the first SIGKILL, because this process may have woken up late.
-                if now >= *give_up_at.get_or_insert(now + policy.margin) {
-                    return Ok(true);
-                }
-            }
-
-            let next = if now < kill_at {
-                kill_at.min(now + POLL_BACKOFF.1)
-            } else {
-                now + POLL_BACKOFF.0
-            };
-            tokio::select! {
-                _ = changes.recv() => {}
-                () = clock::sleep_until(next) => {}
-            }
-        }
-        Ok(false)
-    }
-
     /// Reaps exited child processes, and returns whether the command or any of its descendants is
     /// still running.
     ///
     /// Also records the command's exit code, and handles a command that was stopped by a signal.
     fn reap(&mut self, lease: &Lease) -> Result<bool, CliError> {
         let has_children = loop {
-            match platform::poll_children() {
+            match self.tree.poll() {
                 Ok(WaitStatus::Exited(pid, code)) if pid == self.tree.leader => {
                     self.code = Some(ExitCode(u8::try_from(code).unwrap_or(u8::MAX)));
                 }
@@ -460,6 +420,7 @@ fn set_environment(command: &mut Command, args: &RunArgs, lease: &Lease, period:
     command.env("REDLOCK_SLOT", lease.slot().to_string());
     command.env("REDLOCK_MODE", mode(args));
     command.env("REDLOCK_RUN", getpid().to_string());
+    command.env("REDLOCK_SERVERS", servers(args).join("\n"));
     if let Some(period) = period {
         command.env("REDLOCK_PERIOD", period);
     }
