@@ -162,3 +162,25 @@ async fn the_command_does_not_start_if_the_nodes_refuse_holds() {
     let refused = Machine::new(&proxy).at(NOON).run(&recipe("run"), PRINT);
     assert_failed(&refused, UNAVAILABLE, &["cannot record runs"]);
 }
+
+#[tokio::test]
+async fn another_machine_runs_jobs_without_an_access_file_but_cannot_replace_a_marker() {
+    if !private_network::enter() {
+        return;
+    }
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let mut proxy = cluster.proxy().flags(&["--listen", "0.0.0.0:0"]).spawn().await;
+    proxy.grpc.set_ip(private_network::OWN_ADDRESS.into());
+    proxy.ready().await;
+    let machine = Machine::new(&proxy);
+
+    assert_eq!(machine.at(NOON).attempt("report --once-per day --owner first"), "2026-12-27");
+    let forced = machine.run("-q report --once-per day --force", PRINT);
+    assert_eq!((forced.code, &*forced.stdout), (DONE, "2026-12-27\n"));
+    assert_contains(&forced.stderr, &["keeps its earlier result", "the proxy's own machine"]);
+    assert_failed(&machine.run("report --once-per day", PRINT), CONFLICT, &["by first"]);
+
+    let mut holder = machine.start("sync --at-most-every 22h").await;
+    assert_succeeded(&machine.run("sync --take-over", "true"));
+    assert_eq!(holder.wait_for_exit().await.code(), Some(TEMPORARY));
+}
