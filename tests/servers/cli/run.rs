@@ -412,7 +412,7 @@ async fn a_lease_that_redis_refuses_to_renew_does_not_recommend_a_longer_ttl() {
 
     let output = run_job(&proxy, &[], &["sleep", "600"]);
 
-    assert_failed(&output, TEMPORARY, &["allow the refused command"]);
+    assert_failed(&output, TEMPORARY, &["allow the refused command", "PEXPIRE"]);
     assert!(!output.stderr.contains("raise --ttl"), "{}", output.stderr);
 }
 
