@@ -44,6 +44,9 @@ class ClusterIdTest {
   /** The cluster to which new connections lead. */
   private volatile String cluster = OWN;
 
+  /** The cluster IDs that the latest request has named, or null. */
+  private volatile String lastCondition;
+
   private volatile HostResolver.Dns dns;
   private Server server;
   private Transport transport;
@@ -80,6 +83,7 @@ class ClusterIdTest {
       ServerCall<GetRequest, GetResponse> call, Metadata request) {
     String own = call.getAttributes().get(SOCKET_CLUSTER);
     String expected = request.get(GrpcTransport.IF_CLUSTER);
+    lastCondition = expected;
     Metadata headers = new Metadata();
     headers.put(GrpcTransport.CLUSTER, own);
     if (expected == null || expected.equals(own)) {
@@ -157,6 +161,17 @@ class ClusterIdTest {
     passAddressOn("proxy.invalid");
     dns = FAILING;
     assertStaysRefused();
+  }
+
+  @Test
+  void onlyTheFirstRequestOnNewSocketNamesTheCluster() throws Exception {
+    connect("proxy.invalid");
+    assertThat(call()).isEqualTo("served");
+    transport.reset();
+    Await.until("a new socket", () -> call().equals("served") && OWN.equals(lastCondition));
+
+    assertThat(call()).isEqualTo("served");
+    assertThat(lastCondition).isNull();
   }
 
   @Test
