@@ -53,10 +53,10 @@ prove-restarts:
 	$(call prove,restarts::resync --release,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
 	$(call prove,restarts::resync --release,RESTARTS=5 LOCKS=$(or $(MAX_LOCKS),1000000))
 
-## prove-upgrade: Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c 2856f8f6 13c0cf9d fd2fcf71')
+## prove-upgrade: Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c 2856f8f6 13c0cf9d fd2fcf71 89fb42d0')
 # Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then
 # checks that both versions serve each other's leases, and compares their Redis command counts.
-prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c 2856f8f6 13c0cf9d fd2fcf71)
+prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c 2856f8f6 13c0cf9d fd2fcf71 89fb42d0)
 prove-upgrade:
 	@set -e; for from in $(FROM); do \
 	  commit=$$(git rev-parse --verify --short=7 "$$from^{commit}"); \

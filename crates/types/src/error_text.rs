@@ -1,4 +1,4 @@
-//! Decodes the causes that released types can carry only as text.
+//! Decodes the causes that an error carries only as text.
 
 use crate::tls_error::{DESCRIPTIONS, TlsProblem};
 

@@ -1,4 +1,4 @@
-//! Stores a [`NoQuorumCause`] in the released [`NoQuorum`], which cannot gain fields.
+//! Stores a [`NoQuorumCause`] in the messages of a [`NoQuorum`].
 
 use crate::coordinator::{NoQuorum, NoQuorumCause};
 

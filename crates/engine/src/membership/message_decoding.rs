@@ -1,4 +1,4 @@
-//! Decodes the causes that released types can carry only as text: `ServerProbe::server`,
+//! Decodes the causes that these types carry only as text: `ServerProbe::server`,
 //! `ServerProperties::refused` and [`VoteStatus::Foreign`].
 
 use crate::membership::VoteStatus;
