@@ -1,12 +1,15 @@
 //! Tests that only the proxy's own machine can free a lock at once or change the cluster.
 
 use std::collections::BTreeSet;
+use std::process::Stdio;
 
-use redlockd::proto::AcquireRequest;
+use nix::sys::signal::Signal;
+use redlockd::proto::{AcquireRequest, LockMode};
 use serde_json::json;
 
 use super::{PERMISSION_DENIED, Route, remote_url, run_at, start_on_wildcard};
 use crate::api::access::{path_str, tls_flags};
+use crate::api::session::client::RawSession;
 use crate::support::certificates::Certificates;
 use crate::support::private_network::{self, OTHER_ADDRESS, OWN_ADDRESS};
 use crate::support::*;
@@ -105,6 +108,38 @@ async fn no_form_of_an_immediate_revocation_ends_a_lease_from_another_machine() 
 }
 
 #[tokio::test]
+async fn another_machine_may_hold_revoke_and_take_over_without_causing_a_second_holder() {
+    if !private_network::enter() {
+        return;
+    }
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let mut proxy = start_on_wildcard(cluster.proxy()).await;
+    proxy.grpc.set_ip(OWN_ADDRESS.into());
+    let mut client = proxy.client().await;
+
+    let daily = AcquireRequest {
+        mode: LockMode::Hold.into(),
+        hold_for: seconds(3_600),
+        ..request_for("daily")
+    };
+    granted(&mut client, daily).await;
+    hold_lock(&proxy).await;
+
+    for name in ["a", "daily"] {
+        let revoked = run(&proxy, &["revoke", name, "--reason", "test"]);
+        assert_eq!(revoked.code, 0, "{}", revoked.stderr);
+        let take_over = AcquireRequest { take_over: true, wait: millis(50), ..request_for(name) };
+        contended(&mut client, take_over).await;
+    }
+
+    granted(&mut client, AcquireRequest { ttl: seconds(2), ..request_for("b") }).await;
+    let mut session = RawSession::open(&proxy).await;
+    let lease =
+        session.acquire(AcquireRequest { take_over: true, wait: seconds(30), ..request_for("b") });
+    session.granted(lease).await;
+}
+
+#[tokio::test]
 async fn disabling_enforcement_gives_other_machines_full_access() {
     if !private_network::enter() {
         return;
@@ -118,6 +153,41 @@ async fn disabling_enforcement_gives_other_machines_full_access() {
     assert!(!is_held(&mut proxy.client().await, &lock_id).await);
     assert_eq!(Route(&[], &url).refused_methods(&lock_id, PERMISSION_DENIED), BTreeSet::new());
     proxy.wait_for_log("free every lock at once").await;
+}
+
+#[tokio::test]
+async fn dev_gives_other_machines_full_access_unless_it_has_an_access_file() {
+    if !private_network::enter() {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let access = directory.path().join("access.toml");
+    std::fs::write(&access, "[anybody]\nlock = [\"*\"]").unwrap();
+
+    for (flags, is_allowed) in [(&[][..], true), (&["--access-file", path_str(&access)], false)] {
+        let port = free_port();
+        let mut dev = redlockd();
+        dev.args([
+            "dev",
+            "--listen",
+            &format!("0.0.0.0:{port}"),
+            "--metrics-listen",
+            "127.0.0.1:0",
+        ]);
+        dev.args(PATIENT).args(flags).env("TMPDIR", directory.path());
+        let mut dev = Process::spawn(dev.stdout(Stdio::null()).stderr(Stdio::null()));
+
+        let url = format!("http://{OWN_ADDRESS}:{port}");
+        until("dev grants a lock", async || {
+            (run_at(&url, &["acquire", "a", "--ttl", "1m"]).code == 0).then_some(())
+        })
+        .await;
+        let revoked = run_at(&url, &REVOKE_NOW);
+        assert_eq!(revoked.code == 0, is_allowed, "{}", revoked.stderr);
+
+        dev.signal(Signal::SIGTERM);
+        dev.wait_for_exit().await;
+    }
 }
 
 #[tokio::test]
