@@ -1,5 +1,6 @@
 //! Tests the commands behind a load balancer that loses responses.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -21,16 +22,18 @@ use crate::support::*;
 enum Reaction {
     Resend,
     Fail,
+    /// The call is denied, as by a proxy that allows only a plain revocation.
+    Deny,
     /// The call stays open, and the load balancer keeps responding to pings.
     Hang,
 }
 
-/// Starts a load balancer that loses the responses to the first `losses` calls of `method`. Returns
-/// its URL.
+/// Starts a load balancer that loses the responses to the calls of `method` whose zero-based numbers
+/// are in `losses`. Returns its URL.
 async fn start_balancer(
     proxy: &Proxy,
     method: &'static str,
-    losses: usize,
+    losses: Range<usize>,
     reaction: Reaction,
     tasks: &mut JoinSet<()>,
 ) -> String {
@@ -45,12 +48,15 @@ async fn start_balancer(
             channel.clone().oneshot(Request::from_parts(head.clone(), body))
         };
 
-        if head.uri.path().ends_with(method) && calls.fetch_add(1, Ordering::Relaxed) < losses {
+        if head.uri.path().ends_with(method)
+            && losses.contains(&calls.fetch_add(1, Ordering::Relaxed))
+        {
             let lost = forward().await.unwrap();
             to_bytes(Body::new(lost.into_body()), usize::MAX).await.unwrap();
             match reaction {
                 Reaction::Resend => {}
                 Reaction::Fail => return Status::unavailable("upstream reset").into_http::<Body>(),
+                Reaction::Deny => return Status::permission_denied("the remedy").into_http(),
                 Reaction::Hang => std::future::pending().await,
             }
         }
@@ -79,7 +85,7 @@ async fn a_command_that_fails_after_lost_grants_leaves_no_lock() {
             (2, Reaction::Fail, UNAVAILABLE),
         ] {
             let name = format!("{command}-{losses}-{reaction:?}");
-            let url = start_balancer(&proxy, "/Acquire", losses, reaction, &mut tasks).await;
+            let url = start_balancer(&proxy, "/Acquire", 0..losses, reaction, &mut tasks).await;
             let output = redlockd().args([command, &name, flag, length, "--server", &url]).output();
             let output = CommandOutput::from(output.unwrap());
             assert_eq!(output.code, code, "{name}: {}", output.stderr);
@@ -105,7 +111,7 @@ fn run_at(first: &str, second: &Proxy, args: &[&str]) -> CommandOutput {
 async fn an_acquire_that_times_out_continues_at_the_next_proxy() {
     let Deployment { cluster: _cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let mut tasks = JoinSet::new();
-    let hung = start_balancer(&proxy, "/Acquire", usize::MAX, Reaction::Hang, &mut tasks).await;
+    let hung = start_balancer(&proxy, "/Acquire", 0..usize::MAX, Reaction::Hang, &mut tasks).await;
 
     assert_succeeded(&run_at(&hung, &proxy, &["acquire", "a", "--ttl", "4m", "--wait", "4m"]));
 }
@@ -118,7 +124,7 @@ async fn a_release_whose_response_is_lost_reports_no_lost_lease() {
     let request = AcquireRequest { ttl: seconds(240), wait: seconds(240), ..request_for("a") };
     let lease = granted(&mut proxy.client().await, request).await;
     let mut tasks = JoinSet::new();
-    let hung = start_balancer(&proxy, "/Release", 1, Reaction::Hang, &mut tasks).await;
+    let hung = start_balancer(&proxy, "/Release", 0..1, Reaction::Hang, &mut tasks).await;
 
     let output = run_at(&hung, &proxy, &["release", &lease.lock_id]);
 
@@ -135,11 +141,38 @@ async fn a_revocation_whose_response_is_lost_spares_the_next_holder() {
     proxy.wait_for_metric("redlock_waiters", 1).await;
 
     let mut tasks = JoinSet::new();
-    let url = start_balancer(&proxy, "/Revoke", 1, Reaction::Fail, &mut tasks).await;
-    let output = run_at(&url, &proxy, &["revoke", "a", "--now", "--reason", "dead"]);
+    let url = start_balancer(&proxy, "/Revoke", 2..3, Reaction::Fail, &mut tasks).await;
 
+    // The third request deletes the lease, and is repeated.
+    assert_succeeded(&run_at(&url, &proxy, &["revoke", "a", "--now", "--reason", "dead"]));
+    let next = next.await.unwrap();
+    assert!(is_held(&mut proxy.client().await, &next.lock_id).await);
+
+    // The second one names no lease, and is not repeated.
+    let url = start_balancer(&proxy, "/Revoke", 1..2, Reaction::Fail, &mut tasks).await;
+    let output = run_at(&url, &proxy, &["revoke", "a", "--now", "--reason", "dead"]);
     assert_failed(&output, UNAVAILABLE, &["may have been revoked", "`redlockd get`"]);
-    assert!(is_held(&mut proxy.client().await, &next.await.unwrap().lock_id).await);
+    contended(&mut proxy.client().await, request_for("a")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn revoke_now_revokes_nothing_if_its_first_request_is_denied_or_unanswered() {
+    const NOT_ALLOWED: i32 = 77;
+    let Deployment { cluster: _cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let mut client = proxy.client().await;
+    let request = AcquireRequest { ttl: seconds(240), wait: seconds(240), ..request_for("a") };
+    let lease = granted(&mut client, request).await;
+    let mut tasks = JoinSet::new();
+
+    for (reaction, code, text) in
+        [(Reaction::Deny, NOT_ALLOWED, "the remedy"), (Reaction::Fail, UNAVAILABLE, "reset")]
+    {
+        let url = start_balancer(&proxy, "/Revoke", 0..1, reaction, &mut tasks).await;
+        let output = run_at(&url, &proxy, &["revoke", "a", "--now", "--reason", "dead"]);
+
+        assert_failed(&output, code, &[text]);
+        assert!(is_held(&mut client, &lease.lock_id).await);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -151,11 +184,11 @@ async fn a_revocation_goes_to_a_proxy_that_can_read_the_lock_or_else_to_the_firs
     let mut tasks = JoinSet::new();
 
     granted(&mut client, request.clone()).await;
-    let failing = start_balancer(&proxy, "", usize::MAX, Reaction::Fail, &mut tasks).await;
+    let failing = start_balancer(&proxy, "", 0..usize::MAX, Reaction::Fail, &mut tasks).await;
     assert_succeeded(&run_at(&failing, &proxy, &revoke));
 
     granted(&mut client, request).await;
-    let blind = start_balancer(&proxy, "/Get", usize::MAX, Reaction::Fail, &mut tasks).await;
+    let blind = start_balancer(&proxy, "/Get", 0..usize::MAX, Reaction::Fail, &mut tasks).await;
     let output = redlockd().args(revoke).args(["--server", &format!("{blind},{blind}")]).output();
     assert_succeeded(&output.unwrap().into());
 }
