@@ -42,6 +42,9 @@ final class RedlockdStore implements PersistingStoreInterface
         if ($servers === []) {
             throw new InvalidArgumentException('servers is empty; pass at least one proxy URL.');
         }
+        foreach (preg_grep('~^https?://~i', $servers, PREG_GREP_INVERT) as $server) {
+            throw new InvalidArgumentException(self::sanitize("servers: $server is not a proxy URL; start it with https:// or http://."));
+        }
         if ($tokenFile !== null && !is_readable($tokenFile)) {
             throw new InvalidArgumentException("tokenFile: cannot read $tokenFile; check the path and its permissions.");
         }

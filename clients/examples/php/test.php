@@ -70,6 +70,7 @@ function test(string $url): void
     check('a lock outlives its object', $factory->createLock('unnamed')->acquire() && !$factory->createLock('unnamed')->acquire());
     fails('an invalid name is an error, not a conflict', LockAcquiringException::class, fn () => $factory->createLock('redlockd:x')->acquire());
     fails('an empty server list is rejected', InvalidArgumentException::class, fn () => new RedlockdStore([]));
+    fails('an address without a scheme is rejected', InvalidArgumentException::class, fn () => new RedlockdStore([$address]));
 }
 
 $command = [$argv[1], 'dev', '--nodes', '3', '--listen', '127.0.0.1:0', '--metrics-listen', '127.0.0.1:0', '--nodes-timeout', '2s'];

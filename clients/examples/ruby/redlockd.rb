@@ -153,7 +153,11 @@ module Redlockd
   # Sends calls to a list of proxies, with failover.
   class Proxies
     def initialize(servers)
-      @servers = servers.map { |server| URI(server.strip) }
+      @servers = servers.map(&:strip).map do |server|
+        # URI would take a hostname for the scheme, and the request would go to localhost.
+        server.match?(%r{\Ahttps?://}i) or raise ArgumentError, "#{server.inspect} is not a proxy URL; start it with https:// or http://"
+        URI(server)
+      end
     end
 
     # Returns the response and the time just before the request was sent. The block builds the

@@ -41,6 +41,11 @@ class RedlockdTest < Minitest::Test
     assert_operator lock(&:token), :>, first
   end
 
+  def test_address_without_a_scheme_is_rejected
+    error = assert_raises(ArgumentError) { Redlockd::Proxies.new(["proxy.invalid:50051"]) }
+    assert_match(%r{https://}, error.message)
+  end
+
   def test_waiter_acquires_after_the_release
     order = Queue.new
     waiter = nil
