@@ -5,14 +5,18 @@ use std::collections::HashMap;
 use std::io::Write;
 use std::time::Duration;
 
+use redlockd::client::address::Credentials;
 use redlockd::client::testing::FakeService;
 use redlockd::client::{
-    AcquireError, Client, DetachError, Lease, LockRequest, Released, WithLockError,
+    AcquireError, Client, ConnectError, DetachError, Lease, LockRequest, Periodic, Released,
+    WithLockError,
 };
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+
+use crate::support::{CommandOutput, redlockd};
 
 /// Receiver for the later commands, such as release or cancel, that refer to one lock request.
 type FollowUpCommands = mpsc::UnboundedReceiver<Value>;
@@ -29,25 +33,38 @@ async fn run_commands() {
     // The variable is unset if this runs through a plain `cargo test -- --ignored`.
     let Ok(servers) = std::env::var("REDLOCKD_SERVER") else { return };
     let double = std::env::var_os("CONFORMANCE_DOUBLE").map(|_| FakeService::default());
+    let file = |variable| std::env::var_os(variable).map(Into::into);
     let connect = async || match &double {
-        Some(double) => double.client(),
-        None => Client::builder(servers.split(','))
-            .wait_for_proxy(Duration::from_secs(10))
-            .connect()
-            .await
-            .unwrap(),
+        Some(double) => Ok(double.client()),
+        None => {
+            let credentials = Credentials {
+                ca_file: file("REDLOCKD_CA_FILE"),
+                token_file: file("REDLOCKD_TOKEN_FILE"),
+                ..Credentials::default()
+            };
+            let builder = Client::builder(servers.split(',')).credentials(credentials);
+            builder.wait_for_proxy(Duration::from_secs(10)).connect().await
+        }
     };
 
-    let first = connect().await;
-    let mut rival = None;
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let first = match connect().await {
+        Err(ConnectError::Invalid(detail)) => {
+            while let Some(line) = lines.next_line().await.unwrap() {
+                emit(&serde_json::from_str(&line).unwrap(), "invalid", json!({"detail": detail}));
+            }
+            return;
+        }
+        client => client.unwrap(),
+    };
+    let mut rival = None;
     let mut tasks = JoinSet::new();
     let mut locks = HashMap::new();
 
     while let Some(line) = lines.next_line().await.unwrap() {
         let command: Value = serde_json::from_str(&line).unwrap();
         if command["rival"] == true && rival.is_none() {
-            rival = Some(connect().await);
+            rival = Some(connect().await.unwrap());
         }
 
         let id = command["id"].as_u64();
@@ -62,6 +79,9 @@ async fn run_commands() {
             "lose" | "outage" => {
                 match (double.as_ref().unwrap(), command["name"].as_str()) {
                     (double, Some(name)) => double.lose(name),
+                    (double, None) if command["counter"] == true => {
+                        double.set_counter_unavailable(command["on"] == true);
+                    }
                     (double, None) => double.set_unavailable(command["on"] == true),
                 }
                 emit(&command, "done", json!({}));
@@ -72,6 +92,7 @@ async fn run_commands() {
             }
             "lock" => drop(tasks.spawn(lock(client, register(), command))),
             "attach" => drop(tasks.spawn(attach(client, register(), command))),
+            "force_release" => drop(tasks.spawn(force_release(servers.clone(), command))),
             "close" => drop(tasks.spawn(close(client, command))),
             "lead" => drop(tasks.spawn(lead(client, register(), command))),
             "leader" => drop(tasks.spawn(leader(client, command))),
@@ -123,14 +144,13 @@ fn duration_field(command: &Value, name: &str) -> Option<Duration> {
 
 type DurationSetter = fn(LockRequest, Duration) -> LockRequest;
 
-pub fn request(client: &Client, command: &Value) -> LockRequest {
+pub fn request(client: &Client, command: &Value) -> LockRequest<Periodic> {
     let mut request = client.lock(command["name"].as_str().unwrap_or_default());
-    let setters: [(&str, DurationSetter); 5] = [
+    let setters: [(&str, DurationSetter); 4] = [
         ("ttl", LockRequest::ttl),
         ("wait", LockRequest::wait),
         ("notice", LockRequest::notice),
         ("at_most_for", LockRequest::max_hold),
-        ("at_most_every", LockRequest::at_most_every),
     ];
     for (name, set) in setters {
         request = duration_field(command, name).into_iter().fold(request, set);
@@ -148,6 +168,9 @@ pub fn request(client: &Client, command: &Value) -> LockRequest {
     if command["take_over"] == true {
         request = request.take_over();
     }
+    if command["best_effort_token"] == true {
+        request = request.best_effort_token();
+    }
     if command["reentrant"] == true {
         request = request.reentrant();
     }
@@ -155,7 +178,8 @@ pub fn request(client: &Client, command: &Value) -> LockRequest {
     let more_names = command["and"].as_array().into_iter().flatten();
     request = more_names.fold(request, |request, name| request.and(name.as_str().unwrap()));
     request = request.reason(command["reason"].as_str().unwrap_or_default());
-    request.slots(command["slots"].as_u64().map_or(1, |slots| slots as u32))
+    request = request.slots(command["slots"].as_u64().map_or(1, |slots| slots as u32));
+    request.at_most_every(duration_field(command, "at_most_every"))
 }
 
 async fn lock(client: Client, mut follow_ups: FollowUpCommands, command: Value) {
@@ -209,6 +233,19 @@ async fn attach(client: Client, follow_ups: FollowUpCommands, command: Value) {
         Ok(Some(lease)) => hold(lease, follow_ups, &command).await,
         Ok(None) => emit(&command, "not_held", json!({})),
         Err(error) => emit_error(&command, &error),
+    }
+}
+
+/// Runs `redlockd revoke --now`, because the library has no such call.
+async fn force_release(servers: String, command: Value) {
+    let name = command["name"].as_str().unwrap();
+    let mut revoke = tokio::process::Command::from(redlockd());
+    revoke.args(["revoke", name, "--now", "--reason", "released by name", "--server", &servers]);
+
+    let output = CommandOutput::from(revoke.output().await.unwrap());
+    match output.stdout.starts_with("free: ") {
+        true => emit(&command, "forced", json!({"was_held": output.code == 0})),
+        false => emit(&command, "unavailable", json!({"detail": output.stderr})),
     }
 }
 
@@ -293,19 +330,19 @@ async fn lead(client: Client, mut follow_ups: FollowUpCommands, command: Value) 
         match command["inner"].as_str() {
             Some(inner) => {
                 let request = client.lock(inner).ttl(duration_field(&command, "ttl").unwrap());
-                client.with_lock(request, async |_| work.await).await.is_ok()
+                client.with_lock(request, async |_| work.await).await.map_err(drop)
             }
             None => {
                 work.await;
-                command["on_loss"] != "error"
+                if command["on_loss"] == "error" { Err(()) } else { Ok(()) }
             }
         }
     });
 
     tokio::select! {
         ended = leading => return match ended {
-            Ok(true) => emit(&command, "done", json!({})),
-            Ok(false) => emit(&command, "failed", json!({})),
+            Ok(Ok(())) => emit(&command, "done", json!({})),
+            Ok(Err(())) => emit(&command, "failed", json!({})),
             Err(error) => emit_error(&command, &error),
         },
         _ = follow_ups.recv() => {}

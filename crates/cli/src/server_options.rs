@@ -1,7 +1,6 @@
 //! The options that select the proxies and the credentials.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use clap::Args;
 use redlock_client::address::{ConnectError, Credentials, Proxy};
@@ -14,8 +13,9 @@ const DEFAULT_SERVER: &str = "http://127.0.0.1:50051";
 /// Command-line options for proxy addresses and client credentials.
 #[derive(Args, Clone, Debug)]
 pub struct ServerOptions {
-    /// Proxy address (http://, https:// or unix:/path). With a comma-separated list, the first
-    /// proxy that can serve the request is used [default: http://127.0.0.1:50051]
+    /// Proxy address (http://, https:// or unix:/path). HOST:PORT means https:// with --ca-file or
+    /// --cert-file. With a comma-separated list, the first proxy that can serve the request is used
+    /// [default: http://127.0.0.1:50051]
     #[arg(
         global = true,
         long = "server",
@@ -81,9 +81,7 @@ impl ServerOptions {
     }
 
     pub(crate) fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
-        let credentials = Arc::new(self.credentials());
-        let proxies = self.list().into_iter().map(|url| Proxy::parse(&url, &credentials));
-        proxies.collect::<Result<Vec<_>, _>>().map_err(connect_error)
+        Proxy::parse_all(&self.list(), self.credentials()).map_err(connect_error)
     }
 
     /// Returns an error if this client's own credentials or TLS settings rule out every proxy.

@@ -6,6 +6,7 @@ use super::Client;
 use super::lease::Lease;
 use super::outcome::AcquireError;
 use super::request::LockRequest;
+use super::work_output::{Plain, WorkOutput};
 
 impl Client {
     /// Runs `work` whenever this process is the leader, that is, while it holds the lock.
@@ -16,6 +17,9 @@ impl Client {
     /// [`repeat`](LockRequest::repeat). Dropping the returned future stops the work and leaves the
     /// election.
     ///
+    /// With [`at_most_every`](LockRequest::at_most_every), `work` returns a `Result`, or `()` if it
+    /// cannot fail. An `Err` ends the period, and is returned even with `repeat`.
+    ///
     /// ```no_run
     /// # async fn example(client: redlock_client::Client) {
     /// tokio::spawn(async move {
@@ -25,17 +29,17 @@ impl Client {
     /// # }
     /// # async fn next_job(_token: Option<redlock_client::Token>) {}
     /// ```
-    pub async fn lead<W: Future>(
+    pub async fn lead<W: Future<Output: WorkOutput<K>>, K>(
         &self,
-        request: LockRequest,
+        request: LockRequest<K>,
         mut work: impl FnMut(Lease) -> W,
     ) -> Result<W::Output, AcquireError> {
-        let request = request.wait(Duration::MAX);
+        let request = request.wait(Duration::MAX).into_kind::<Plain>();
         loop {
             let lease = request.clone().acquire().await?;
-            let done = lease.run_block(work(lease.clone_guard())).await;
+            let done = lease.run_block(work(lease.clone_guard()), W::Output::is_failure).await;
             if let Ok(done) = lease.release_after(done).await
-                && !request.repeats
+                && (!request.repeats || done.is_failure())
             {
                 return Ok(done);
             }

@@ -36,3 +36,9 @@ pub(crate) fn rejects_field(message: &str, field: &str) -> bool {
 pub(crate) fn is_max_hold_warning(detail: &str) -> bool {
     detail.ends_with("(max_hold)")
 }
+
+/// Replaces an API constant in a proxy's advice with this client's option.
+pub(crate) fn with_option_names(message: &str) -> String {
+    message
+        .replace(redlock_proto::TokenRequirement::BestEffort.as_str_name(), "best_effort_token()")
+}

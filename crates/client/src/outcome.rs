@@ -7,6 +7,8 @@ use std::time::Duration;
 use redlock_proto as proto;
 use redlock_proto::duration;
 
+use crate::error_text::with_option_names;
+
 /// Opaque, secret ID of a lease.
 ///
 /// With it, any proxy can check or release the lease, or move it to another session.
@@ -190,7 +192,9 @@ impl fmt::Display for AcquireError {
                 write!(f, "contended: {owner} holds the lock")
             }
             Self::Invalid(message) => write!(f, "INVALID_ARGUMENT: {message}"),
-            Self::Unavailable { message, .. } => write!(f, "UNAVAILABLE: {message}"),
+            Self::Unavailable { message, .. } => {
+                write!(f, "UNAVAILABLE: {}", with_option_names(message))
+            }
             Self::Busy { message, .. } => write!(f, "RESOURCE_EXHAUSTED: {message}"),
             Self::NotAllowed(message) => write!(f, "not allowed: {message}"),
             Self::Deadlock(message) => write!(f, "ABORTED: {message}"),

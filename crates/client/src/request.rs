@@ -1,5 +1,6 @@
 //! The [`LockRequest`] builder, which sets the options for acquiring a lock.
 
+use std::marker::PhantomData;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -7,6 +8,7 @@ use tokio::time::Instant;
 use super::command::{AcquireOptions, LockOptions};
 use super::lease::Lease;
 use super::outcome::AcquireError;
+use super::work_output::{Periodic, Plain};
 use super::{Client, MIN_TTL, take_over};
 
 /// Extra TTL requested at acquire time, to tolerate small clock adjustments on the Redis nodes.
@@ -17,9 +19,11 @@ const CLOCK_CORRECTION_MARGIN: Duration = Duration::from_millis(20);
 
 /// Builder for a lock acquisition. Create it with [`Client::lock`], then call
 /// [`LockRequest::acquire`] or pass it to [`Client::with_lock`].
+///
+/// The kind `K` is [`Plain`], or [`Periodic`] after [`at_most_every`](Self::at_most_every).
 #[derive(Clone, Debug)]
 #[must_use = "nothing is locked until `acquire` is awaited"]
-pub struct LockRequest {
+pub struct LockRequest<K = Plain> {
     pub(super) client: Client,
     pub(super) lock: LockOptions,
     wait: Duration,
@@ -27,6 +31,7 @@ pub struct LockRequest {
     notice: Option<Duration>,
     pub(super) is_reentrant: bool,
     pub(super) repeats: bool,
+    kind: PhantomData<fn() -> K>,
 }
 
 impl LockRequest {
@@ -39,7 +44,15 @@ impl LockRequest {
             notice: None,
             is_reentrant: false,
             repeats: false,
+            kind: PhantomData,
         }
+    }
+}
+
+impl<K> LockRequest<K> {
+    pub(super) fn into_kind<L>(self) -> LockRequest<L> {
+        let Self { client, lock, wait, owner, notice, is_reentrant, repeats, kind: _ } = self;
+        LockRequest { client, lock, wait, owner, notice, is_reentrant, repeats, kind: PhantomData }
     }
 
     /// Sets how long the lease lasts without renewal. Default: 10 s.
@@ -69,6 +82,9 @@ impl LockRequest {
 
     /// Allows the lock to be acquired without a fencing token if no token can be issued. By
     /// default, the acquire fails in that case.
+    ///
+    /// A holder without a token never fences its predecessor, so do not mix such requests with
+    /// fenced ones on the same lock.
     pub fn best_effort_token(mut self) -> Self {
         self.lock.best_effort_token = true;
         self
@@ -177,21 +193,33 @@ impl LockRequest {
     /// period apart. Use it to run a job at most once per period on machines whose clocks differ.
     /// By default, a released lock is free immediately.
     ///
-    /// [`Lease::release_at_once`] skips the rest of the period, so that others can retry failed
-    /// work. The period can be up to the proxy's `limits.max_hold` (35 days by default). Requires
-    /// an exclusive lock on one name, without [`subtree`](Self::subtree).
+    /// Failed work ends the period, so that others can retry it. In [`Client::with_lock`] and
+    /// [`Client::lead`], the work reports a failure with `Err`. Otherwise, call
+    /// [`Lease::release_at_once`].
+    ///
+    /// The period can be up to the proxy's `limits.max_hold` (35 days by default), and `None` sets
+    /// no period. Requires an exclusive lock on one name, without [`subtree`](Self::subtree).
+    ///
+    /// ```compile_fail,E0277
+    /// # async fn example(client: redlock_client::Client, day: std::time::Duration) {
+    /// // A `bool` does not say whether the period counts.
+    /// client.with_lock(client.lock("report").at_most_every(day), async |_| false).await;
+    /// # }
+    /// ```
     ///
     /// Version 0.1.0 proxies reject this request.
-    pub fn at_most_every(mut self, period: Duration) -> Self {
-        self.lock.min_hold = Some(period);
-        self
+    pub fn at_most_every(mut self, period: impl Into<Option<Duration>>) -> LockRequest<Periodic> {
+        self.lock.min_hold = period.into();
+        self.into_kind()
     }
 
     /// Reuses the existing lease if this client, or a clone of it, already holds the same names.
     /// The request's other options are then ignored.
     ///
     /// A shared lease is reused only for shared requests, and a semaphore lease only for requests
-    /// with at least as many [`slots`](Self::slots). Any other request is an ordinary acquire.
+    /// with at least as many [`slots`](Self::slots). A lease without a fencing token is reused
+    /// only with [`best_effort_token`](Self::best_effort_token). Any other request is an ordinary
+    /// acquire.
     ///
     /// The new guard has the same fencing token and TTL, and the lock is released when the last
     /// guard is dropped. Tasks that share a client and must exclude each other must not use this
@@ -226,7 +254,7 @@ impl LockRequest {
     /// Dropping the future cancels the request. If the lock is granted anyway, the client releases
     /// it.
     pub async fn acquire(self) -> Result<Lease, AcquireError> {
-        self.client.clone().acquire(self).await
+        self.client.clone().acquire(self.into_kind()).await
     }
 
     pub(super) fn validate(&self) -> Result<(), AcquireError> {

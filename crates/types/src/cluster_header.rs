@@ -1,6 +1,6 @@
 //! The HTTP headers that keep a client with an earlier DNS answer from using another cluster.
 //!
-//! See `docs/design/protocol/clients.md`, "Hostnames".
+//! See `docs/design/protocol/clients.md`, "11. Hostnames".
 
 /// The response header with the cluster ID of each node group that has one, separated by commas.
 pub const CLUSTER: &str = "redlock-cluster";

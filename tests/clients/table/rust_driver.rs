@@ -81,9 +81,12 @@ impl Job {
         }
     }
 
-    async fn work(&self, client: &Client, lease: &Lease) -> Result<&'static str, AcquireError> {
+    /// Runs the job's work, and returns the event that reports its success or its failure.
+    async fn work(&self, client: &Client, lease: &Lease) -> Result<&'static str, &'static str> {
         let _inner = match self.command["reentrant"] == true {
-            true => Some(request(client, &self.command).acquire().await?),
+            true => {
+                Some(request(client, &self.command).acquire().await.map_err(|_| "unavailable")?)
+            }
             false => None,
         };
 
@@ -93,7 +96,7 @@ impl Job {
         tokio::spawn(async move { emit(&command, "lost", json!({"detail": lost.await.detail})) });
 
         self.finish.cancelled().await;
-        Ok(if self.command["failed"] == true { "failed" } else { "done" })
+        if self.command["failed"] == true { Err("failed") } else { Ok("done") }
     }
 
     async fn lead(&self, client: &Client) -> Result<&'static str, AcquireError> {
@@ -108,13 +111,14 @@ impl Job {
                 Ok("done")
             }
         };
-        client.lead(request(client, &self.command), term).await?
+        let (Ok(event) | Err(event)) = client.lead(request(client, &self.command), term).await?;
+        Ok(event)
     }
 
     async fn run_block(&self, client: &Client) -> Result<&'static str, AcquireError> {
         let work = async |lease: &Lease| self.work(client, lease).await;
         match client.with_lock(request(client, &self.command), work).await {
-            Ok(result) => result,
+            Ok(Ok(event) | Err(event)) => Ok(event),
             Err(WithLockError::Lost(_)) => Ok("not_held"),
             Err(WithLockError::Acquire(error)) => Err(error),
         }
@@ -123,9 +127,9 @@ impl Job {
     /// Runs work that outlasts its loss signal, at which `with_lock` would drop it.
     async fn run_with_guard(&self, client: &Client) -> Result<&'static str, AcquireError> {
         let lease = request(client, &self.command).acquire().await?;
-        if self.work(client, &lease).await? == "failed" {
+        if let Err(event) = self.work(client, &lease).await {
             let _ = lease.release_at_once().await;
-            return Ok("failed");
+            return Ok(event);
         }
 
         let was_valid = lease.is_valid();

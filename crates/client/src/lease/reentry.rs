@@ -54,7 +54,8 @@ impl LeaseRegistry {
     /// Returns a valid lease that the reentrant `request` can reuse.
     ///
     /// The lease must be on the same lock names. A shared lease matches only a shared request, and
-    /// a semaphore lease matches only a request with at least as many slots.
+    /// a semaphore lease matches only a request with at least as many slots. A lease without a
+    /// fencing token matches only a request that needs none.
     pub(crate) fn find(&self, request: &LockOptions, now: Instant) -> Option<Arc<LeaseHandle>> {
         // Unlock the mutex before the handle can be dropped, because its `Drop` locks it too.
         let handle = {
@@ -66,7 +67,8 @@ impl LeaseRegistry {
             entry.handle.upgrade()?
         };
 
-        if handle.state.is_lost(now) { None } else { Some(handle) }
+        let lacks_token = handle.state.token().is_none() && !request.best_effort_token;
+        if lacks_token || handle.state.is_lost(now) { None } else { Some(handle) }
     }
 
     pub(crate) fn insert(&self, lock: &LockOptions, handle: &Arc<LeaseHandle>) {

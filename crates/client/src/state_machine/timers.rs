@@ -50,7 +50,10 @@ impl LockStateMachine {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         if entry.caller.is_some() && is_due(entry.reply_deadline(self.settings.retry_timeout), now)
         {
-            let error = entry.last_error.take().unwrap_or_else(|| NO_RESPONSE.to_owned());
+            let mut error = entry.last_error.take().unwrap_or_else(|| NO_RESPONSE.to_owned());
+            if let (None, Some(open_error)) = (&self.session, &self.open_error) {
+                error = format!("{error}; {open_error}");
+            }
             if let Some(caller) = entry.caller.take() {
                 let _ = caller.reply.send(Err(AcquireError::unavailable(error, None)));
             }

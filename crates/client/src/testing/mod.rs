@@ -79,6 +79,13 @@ impl FakeService {
         self.state().table.is_unavailable = is_unavailable;
     }
 
+    /// Simulates an outage of the counter server, or ends it. Acquires then fail with
+    /// [`AcquireError::Unavailable`], except that those with
+    /// [`best_effort_token`](crate::LockRequest::best_effort_token) get a lease without a token.
+    pub fn set_counter_unavailable(&self, is_unavailable: bool) {
+        self.state().table.is_counter_unavailable = is_unavailable;
+    }
+
     /// Sets the longest TTL that the service accepts, like a proxy's `limits.max_ttl`. Default: 5
     /// minutes.
     pub fn set_max_ttl(&self, max_ttl: Duration) {

@@ -158,6 +158,7 @@ impl Waiter {
 #[derive(Debug, Default)]
 pub(super) struct LockTable {
     pub(super) is_unavailable: bool,
+    pub(super) is_counter_unavailable: bool,
     leases: Vec<FakeLease>,
     /// The requests of all clients, in the order of their arrival.
     waiters: Vec<Waiter>,
@@ -278,11 +279,17 @@ impl LockTable {
             }));
         };
 
+        if self.is_counter_unavailable && !lock.best_effort_token {
+            let message = "the test has made the counter server unavailable, so no fencing token \
+                could be issued. Use best_effort_token() if a lock without a token is acceptable";
+            return Err(AcquireError::unavailable(message.to_owned(), None));
+        }
+
         self.last_token += 1;
         let state = new_state(
             options,
             lock.name.clone(),
-            Token::new(self.last_token),
+            Token::new(self.last_token).filter(|_| !self.is_counter_unavailable),
             slot,
             &format!("fake-{}", self.last_token),
         );

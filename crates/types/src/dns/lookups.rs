@@ -64,6 +64,11 @@ impl Lookups {
         self.latest
     }
 
+    /// Returns the number of the lookup that has given the last known addresses, or 0 without any.
+    pub(super) fn last_successful(&self) -> u64 {
+        self.known.as_ref().map_or(0, |(number, _)| *number)
+    }
+
     /// Records the end of a lookup. Its answer never replaces that of a later lookup.
     pub(super) fn on_end(
         &mut self,

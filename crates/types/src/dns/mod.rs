@@ -4,8 +4,9 @@
 //! therefore runs on a detached thread and outlives its attempt, and its answer can serve a later
 //! one. Unlike with Tokio's blocking pool, no shutdown waits for that thread.
 //!
-//! Proxies are interchangeable, so a client uses [`resolve_or_reuse`]. The old address of a Redis
-//! server can be an old primary, so the proxy uses the stricter [`resolve`].
+//! A proxy refuses a request for another cluster, so a client that has had a response uses
+//! [`resolve_or_reuse`]. The old address of a Redis server can be an old primary, so the proxy uses
+//! the stricter [`resolve`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -29,13 +30,36 @@ type Hosts = BTreeMap<String, watch::Sender<Lookups>>;
 
 static HOSTS: Mutex<Hosts> = Mutex::new(BTreeMap::new());
 
+/// The addresses of a host. Its lookups are numbered in the order of their start.
+#[derive(Clone, Debug)]
+pub struct Resolved {
+    /// The addresses, each with the requested port.
+    pub addresses: Vec<SocketAddr>,
+    /// The number of the lookup that has returned the addresses.
+    pub answered_by: u64,
+    /// The number of the caller's own lookup.
+    pub lookup: u64,
+}
+
+impl Resolved {
+    /// Returns whether the addresses are older than the call, and so may be outdated.
+    pub fn is_earlier(&self) -> bool {
+        self.answered_by < self.lookup
+    }
+}
+
 /// Looks up `host`. While lookups take `slow` or longer, a recent answer can replace the new one.
 pub async fn resolve(host: &str, port: u16, slow: Duration) -> io::Result<Vec<SocketAddr>> {
-    resolve_with(host, port, Reuse::SlowAnswer(slow)).await
+    Ok(resolve_with(host, port, Reuse::SlowAnswer(slow)).await?.addresses)
+}
+
+/// Looks up `host`. While lookups take over 100 ms, a recent answer can replace the new one.
+pub async fn resolve_or_reuse_recent(host: &str, port: u16) -> io::Result<Resolved> {
+    resolve_with(host, port, Reuse::SlowAnswer(REFRESH_TIMEOUT)).await
 }
 
 /// Looks up `host`, and returns the last known addresses if that fails or takes over 100 ms.
-pub async fn resolve_or_reuse(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+pub async fn resolve_or_reuse(host: &str, port: u16) -> io::Result<Resolved> {
     resolve_with(host, port, Reuse::LastAddresses).await
 }
 
@@ -67,9 +91,13 @@ pub fn unanswered(host: &str) -> Option<Unanswered> {
     is_stalled.then(|| Unanswered(host.to_owned()))
 }
 
-async fn resolve_with(host: &str, port: u16, reuse: Reuse) -> io::Result<Vec<SocketAddr>> {
+async fn resolve_with(host: &str, port: u16, reuse: Reuse) -> io::Result<Resolved> {
     if let Ok(ip) = host.parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(ip, port)]);
+        return Ok(Resolved {
+            addresses: vec![SocketAddr::new(ip, port)],
+            answered_by: 0,
+            lookup: 0,
+        });
     }
 
     let lookups = lookups_of(host);
@@ -78,10 +106,13 @@ async fn resolve_with(host: &str, port: u16, reuse: Reuse) -> io::Result<Vec<Soc
     let number = start_lookup(host, &lookups);
 
     let _ = timeout(REFRESH_TIMEOUT, changes.wait_for(|lookups| lookups.has_ended(number))).await;
-    let result = loop {
-        let result = changes.borrow_and_update().result(number, reuse, clock::now());
+    let (result, answered_by) = loop {
+        let (result, answered_by) = {
+            let lookups = changes.borrow_and_update();
+            (lookups.result(number, reuse, clock::now()), lookups.last_successful())
+        };
         match result {
-            Some(result) => break result,
+            Some(result) => break (result, answered_by),
             None => changes.changed().await.map_err(io::Error::other)?,
         }
     };
@@ -92,7 +123,7 @@ async fn resolve_with(host: &str, port: u16, reuse: Reuse) -> io::Result<Vec<Soc
     for address in &mut addresses {
         address.set_port(port);
     }
-    Ok(addresses)
+    Ok(Resolved { addresses, answered_by, lookup: number })
 }
 
 fn hosts() -> MutexGuard<'static, Hosts> {
@@ -132,7 +163,7 @@ mod tests {
     #[tokio::test]
     async fn every_address_gets_the_port() {
         for host in ["localhost", "127.0.0.1", "::1"] {
-            let addresses = resolve_or_reuse(host, 7).await.unwrap();
+            let addresses = resolve_or_reuse(host, 7).await.unwrap().addresses;
 
             assert!(!addresses.is_empty());
             assert!(addresses.iter().all(|it| it.ip().is_loopback() && it.port() == 7));
