@@ -35,7 +35,10 @@ impl ConformanceDriver {
     pub fn start(mut command: impl BorrowMut<Command>, urls: &[String]) -> Self {
         let command = command.borrow_mut();
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("REDLOCK")) {
-            command.env_remove(name);
+            // Keep what the scenario has set.
+            if !command.get_envs().any(|(own, _)| own == name.as_str()) {
+                command.env_remove(name);
+            }
         }
         command.env("REDLOCKD_SERVER", urls.join(",")).stdin(Stdio::piped()).stdout(Stdio::piped());
 
@@ -144,6 +147,12 @@ impl ConformanceDriver {
         assert!(!lost["detail"].as_str().unwrap().is_empty(), "{lost}");
         assert_eq!(self.valid_for(id).await, 0);
         lost["valid_for"].as_u64().unwrap_or_else(|| panic!("{lost}"))
+    }
+
+    /// Releases a lock by its name, and returns whether it was held.
+    pub async fn force_release(&mut self, id: u64, name: &str) -> bool {
+        let command = json!({"do": "force_release", "id": id, "name": name});
+        self.send_and_expect(command, "forced").await["was_held"].as_bool().unwrap()
     }
 
     /// Cancels a pending acquire or resigns leadership.

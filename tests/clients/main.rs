@@ -6,10 +6,12 @@
 //! scenarios from the combinations of faults.
 #![allow(clippy::unwrap_used)]
 
+mod addresses;
 mod balancer;
 mod conformance;
 mod driver;
 mod fixture;
+mod force_release;
 mod languages;
 mod load;
 mod one_address;
@@ -41,7 +43,11 @@ macro_rules! tests {
 
 /// Generates the tests of the scenarios that need no network.
 macro_rules! rules {
-    ($client:ident, $start:ident) => {
+    ($client:ident, $start:ident, $start_with_counter_server:ident) => {
+        tests! { $client, rules, crate::rules::RuleFixture::$start_with_counter_server;
+            only_a_request_that_opts_in_gets_a_lock_without_a_token
+            a_lock_without_a_token_is_renewed_and_handed_over
+        }
         tests! { $client, rules, crate::rules::RuleFixture::$start;
             contended_without_a_wait_and_with_one
             cancelled_waiter_leaves_the_queue
@@ -94,16 +100,21 @@ macro_rules! clients {
                 a_long_wait_keeps_its_place
                 a_writer_blocks_later_readers_between_its_requests
                 an_acquire_that_a_gateway_resends_gets_the_lock
+                a_late_force_release_does_not_free_the_next_holder
+                force_release_frees_a_name_that_guards_block
+                a_ca_file_makes_a_bare_address_https
+                a_token_is_sent_in_plaintext_only_to_loopback_or_with_a_scheme
+                an_earlier_dns_answer_leads_only_to_the_same_cluster
                 works_behind_nginx
                 works_behind_haproxy
             }
 
             mod rules {
-                rules!($client, with_proxies);
+                rules!($client, with_proxies, with_counter_server);
             }
 
             mod double {
-                rules!($client, with_double);
+                rules!($client, with_double, with_double);
 
                 #[tokio::test]
                 async fn random_calls_have_the_same_results_as_with_a_proxy() {
@@ -118,3 +129,25 @@ macro_rules! clients {
 }
 
 clients! { python node go java rust }
+
+/// Generates the tests of `force_release` for each listed client and its test double.
+macro_rules! force_release_rules {
+    ($($client:ident)*) => {
+        $(mod $client {
+            tests! { $client, rules, crate::rules::RuleFixture::with_proxies;
+                force_release_frees_every_holder_and_period
+            }
+
+            mod double {
+                tests! { $client, rules, crate::rules::RuleFixture::with_double;
+                    force_release_frees_every_holder_and_period
+                }
+            }
+        })*
+    };
+}
+
+// The Rust client has no such call.
+mod by_name {
+    force_release_rules! { python node go java }
+}

@@ -7,7 +7,9 @@ use nix::sys::signal::Signal;
 use redlockd::proto::get_response::State;
 use serde_json::json;
 
+pub use super::addresses::*;
 use super::fixture::{LONG_MS, ScenarioFixture, TTL, TTL_MS, setup_request};
+pub use super::force_release::*;
 use super::languages::Program;
 pub use super::load::*;
 pub use super::resent_acquire::an_acquire_that_a_gateway_resends_gets_the_lock;

@@ -1,6 +1,7 @@
 //! Conformance scenarios that need no network, so that a test double must pass them too. The
 //! competing client is a second client in the `conformance` program.
 
+mod best_effort_token;
 mod election;
 mod lock_types;
 mod ownership;
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+pub use self::best_effort_token::*;
 pub use self::election::*;
 pub use self::lock_types::*;
 pub use self::ownership::*;
@@ -42,7 +44,17 @@ fn with(mut options: Value, more: Value) -> Value {
 
 impl RuleFixture {
     pub async fn with_proxies(program: Program) -> Self {
-        let servers = Servers::start(&program).await;
+        Self::with_servers(Servers::start(&program).await, program)
+    }
+
+    pub async fn with_counter_server(program: Program) -> Self {
+        let deployment = Deployment::nodes(3).patient().counter_server().start().await;
+        let Deployment { cluster, proxy: first } = deployment;
+        let second = cluster.proxy().start().await;
+        Self::with_servers(Servers::with_proxies(&program, cluster, first, second).await, program)
+    }
+
+    fn with_servers(servers: Servers, program: Program) -> Self {
         Self {
             driver: ConformanceDriver::start(program.command, &servers.urls()),
             servers: Some(servers),

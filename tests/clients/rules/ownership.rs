@@ -143,3 +143,22 @@ pub async fn a_lease_can_be_detached_and_attached(mut fixture: RuleFixture) {
     fixture.assert_acquires(waiter, token).await;
     fixture.finish().await;
 }
+
+pub async fn force_release_frees_every_holder_and_period(mut fixture: RuleFixture) {
+    assert!(!fixture.driver.force_release(1, "a").await);
+
+    for id in [2, 3] {
+        fixture.driver.lock(id, "a", json!({"shared": true, "ttl": LONG_MS})).await;
+    }
+    assert!(fixture.driver.force_release(4, "a").await);
+
+    fixture.driver.lock(5, "a", json!({"at_most_every": 23 * 3_600_000})).await;
+    fixture.driver.release(5, "released").await;
+    assert!(fixture.driver.force_release(6, "a").await);
+
+    fixture.driver.lock(7, "a", json!({"ttl": LONG_MS})).await;
+    for id in [2, 3] {
+        fixture.driver.release_lost(id).await;
+    }
+    fixture.driver.end().await;
+}

@@ -2,11 +2,11 @@
 
 use super::*;
 
-fn outer(options: Value) -> Value {
+pub(super) fn outer(options: Value) -> Value {
     with(json!({"block": true, "reentrant": true, "ttl": LONG_MS}), options)
 }
 
-fn inner(outer_id: u64, options: Value) -> Value {
+pub(super) fn inner(outer_id: u64, options: Value) -> Value {
     with(outer(options), json!({"within": outer_id}))
 }
 
