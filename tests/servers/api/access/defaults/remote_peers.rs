@@ -140,6 +140,31 @@ async fn another_machine_may_hold_revoke_and_take_over_without_causing_a_second_
 }
 
 #[tokio::test]
+async fn each_command_reports_the_denial_with_its_remedy() {
+    const NOT_ALLOWED: i32 = 77;
+    if !private_network::enter() {
+        return;
+    }
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let proxy = start_on_wildcard(cluster.proxy()).await;
+    let url = remote_url(proxy.grpc);
+    assert_eq!(run_at(&url, &["hold", "a", "--for", "1d", "--wait", "1m"]).code, 0);
+
+    for command in [
+        &REVOKE_NOW[..],
+        &["unhold", "a"],
+        &["hold", "a", "--for", "1h", "--replace"],
+        &["nodes", "end-quarantine", "--reason", "test"],
+        &["nodes", "on-data-loss", "wait", "--reason", "test"],
+        &["limits", "set", "--max-ttl", "1m", "--reason", "test"],
+    ] {
+        let output = run_at(&url, command);
+        assert_eq!(output.code, NOT_ALLOWED, "{command:?}: {}", output.stderr);
+        assert_contains(&output.stderr, &["only from the proxy's own machine", "access.file"]);
+    }
+}
+
+#[tokio::test]
 async fn disabling_enforcement_gives_other_machines_full_access() {
     if !private_network::enter() {
         return;
