@@ -10,8 +10,11 @@ pub const LASTING_COUNTER_USE: [&str; 2] = ["--nodes-probe-interval", "2s"];
 /// Limits leases to ten seconds, which also shortens the quarantine after a majority loses data.
 pub const SHORT_TTL: [&str; 4] = ["--limits-max-ttl", "10s", "--limits-default-ttl", "10s"];
 
-/// Resumes locking at once after a data loss, as the README does with one Redis server.
+/// Resumes locking at once after a data loss.
 pub const RESUME: [&str; 2] = ["--nodes-on-data-loss", "resume"];
+
+/// Accepts an only node that has replicas and no `min-replicas-to-write`.
+pub const ALLOW_UNFENCED: [&str; 2] = ["--allow-unsafe", "unfenced-primary"];
 
 /// Lets `serve` initialise empty nodes, without the `bootstrap` command.
 pub const BOOTSTRAP_NOW: [&str; 2] = ["--nodes-bootstrap", "now"];

@@ -124,7 +124,7 @@ async fn a_lease_renewed_on_the_old_primary_ends_before_the_next_grant() {
     let flags = ["--limits-max-ttl", "3s", "--nodes-failover-margin", "8s"];
     let cluster = start_cluster(3, 1);
     let url = |user| format!("{}?slots=5000", url_for_user(&cluster, user));
-    let old_side = bootstrap_and_serve(&url("old"), &flags).await;
+    let old_side = bootstrap_and_serve(&url("old"), &[&flags[..], &ALLOW_UNFENCED].concat()).await;
     let new_side = patient_proxy(&url("new")).flags(&flags).start().await;
 
     let primary = 0;

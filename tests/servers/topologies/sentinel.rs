@@ -7,6 +7,7 @@ use redlockd::proto::{AcquireRequest, NodeState, WatchEventKind};
 
 use crate::features::{next_of_kind, watch_all};
 use crate::fixture::*;
+use crate::setup::run_on_nodes;
 use crate::support::certificates::Certificates;
 use crate::support::fault_gate::{FaultGate, in_front_of_all};
 use crate::support::*;
@@ -78,6 +79,20 @@ pub fn url(ports: impl IntoIterator<Item = u16>) -> String {
 
 pub fn ports(sentinels: &[Sentinel]) -> Vec<u16> {
     sentinels.iter().map(|sentinel| sentinel.port).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_use_of_the_only_node_needs_every_sentinel() {
+    let primary = start_redis(&["--repl-diskless-sync-delay", "0"]);
+    let replica = start_redis(&["--replicaof", "127.0.0.1", &primary.port.to_string()]);
+    until("the replica", || async { (replica.info("master_link_status") == "up").then_some(()) })
+        .await;
+    let sentinels = three_sentinels(&primary, "").await;
+    wait_for_discovery(&sentinels, 1).await;
+
+    let refused = run_on_nodes("bootstrap", &url(ports(&sentinels[..1])), &[]);
+    assert_contains(&refused.stderr, &["unsafe unfenced-primary", "List every Sentinel"]);
+    bootstrap_and_serve(&url(ports(&sentinels)), &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,7 +10,7 @@ use crate::fixture::*;
 use crate::support::certificates::Certificates;
 use crate::support::*;
 
-fn run_on_nodes(command: &str, url: &str, flags: &[&str]) -> CommandOutput {
+pub(crate) fn run_on_nodes(command: &str, url: &str, flags: &[&str]) -> CommandOutput {
     redlockd().args([command, "--nodes-urls", url]).args(flags).output().unwrap().into()
 }
 

@@ -5,8 +5,6 @@ use nix::sys::signal::Signal;
 use super::*;
 use crate::support::fault_gate::FaultGate;
 
-const ALLOW_UNFENCED: [&str; 2] = ["--allow-unsafe", "unfenced-primary"];
-
 async fn replicate(replica: &Redis, primary: &Redis) {
     primary.cli(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
     replica.cli(&["REPLICAOF", "127.0.0.1", &primary.port.to_string()]);

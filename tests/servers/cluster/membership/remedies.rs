@@ -1,6 +1,6 @@
 //! Tests each refusal that needs an operator: the remedy in its message must lead to a grant.
 //!
-//! `only_node.rs` has the test for a new address.
+//! `only_node.rs` has the test for a new address, and `resume.rs` those for a policy conflict.
 
 use super::address_reload::ConfigFile;
 use super::*;
@@ -36,22 +36,6 @@ async fn assert_grants(proxy: &Proxy) {
 }
 
 #[tokio::test]
-async fn an_explicit_wait_under_a_stored_resume() {
-    let cluster = Deployment::nodes(1).patient().named_nodes().without_bootstrap();
-    drop(cluster.proxy().flags(&RESUME).start().await);
-
-    let strict = cluster.proxy().flags(&["--nodes-on-data-loss", "wait"]).spawn().await;
-    let flag = quoted_remedy(&strict, 0, "--nodes").await;
-    let error = acquire_error(&mut strict.client().await, request_for("b")).await;
-    assert_unavailable(&error, &["nodes store `resume`"]);
-    assert_grants(&cluster.proxy().flags(&[&flag[0], &flag[1]]).spawn().await).await;
-
-    let command = quoted_remedy(&strict, 0, "redlockd").await;
-    assert_eq!(run_remedy(&command, &strict, &file_for(&cluster.urls())).code, 0);
-    assert_grants(&strict).await;
-}
-
-#[tokio::test]
 async fn a_restored_backup_with_an_older_id() {
     let mut cluster = Deployment::nodes(1).patient().without_bootstrap();
     let first = cluster.proxy().flags(&RESUME).spawn().await;
@@ -63,7 +47,7 @@ async fn a_restored_backup_with_an_older_id() {
     cluster.nodes[0].cli(&["FLUSHDB"]);
     let mut proxy = cluster.proxy().flags(&RESUME).spawn().await;
     let id = cluster.wait_for_id().await;
-    let pinned = cluster.proxy().flags(&["--nodes-cluster-id", &id]).spawn().await;
+    let pinned = cluster.proxy().flags(&RESUME).flags(&["--nodes-cluster-id", &id]).spawn().await;
     assert_grants(&proxy).await;
 
     cluster.nodes[0].kill();
@@ -75,7 +59,7 @@ async fn a_restored_backup_with_an_older_id() {
     assert_grants(&proxy).await;
 
     let flag = quoted_remedy(&pinned, 0, "--nodes").await;
-    assert_grants(&cluster.proxy().flags(&[&flag[0], &flag[1]]).spawn().await).await;
+    assert_grants(&cluster.proxy().flags(&RESUME).flags(&[&flag[0], &flag[1]]).spawn().await).await;
 }
 
 /// Leads the first node to `server`, and requires that the quoted command makes it vote.
