@@ -1,4 +1,4 @@
-//! Removes Redis passwords from the arguments of this process, which every user of the host can read.
+//! Removes Redis passwords from this process's arguments, which every user of the host can read.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;

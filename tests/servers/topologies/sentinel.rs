@@ -63,7 +63,7 @@ pub async fn three_sentinels(primary: &Redis, settings: &str) -> Vec<Sentinel> {
 
 /// Waits until the Sentinels know each other and this many replicas.
 pub async fn wait_for_discovery(sentinels: &[Sentinel], replicas: usize) {
-    let known = format!("slaves={replicas},sentinels=3");
+    let known = format!("slaves={replicas},sentinels={}", sentinels.len());
     for sentinel in sentinels {
         until("the Sentinels to know each other", || async {
             sentinel.cli(&["INFO", "sentinel"]).contains(&known).then_some(())
@@ -87,10 +87,11 @@ async fn the_first_use_of_the_only_node_needs_every_sentinel() {
     let replica = start_redis(&["--replicaof", "127.0.0.1", &primary.port.to_string()]);
     until("the replica", || async { (replica.info("master_link_status") == "up").then_some(()) })
         .await;
-    let sentinels = three_sentinels(&primary, "").await;
+    let mut sentinels = three_sentinels(&primary, "").await;
+    sentinels.extend(three_sentinels(&primary, "").await);
     wait_for_discovery(&sentinels, 1).await;
 
-    let refused = run_on_nodes("bootstrap", &url(ports(&sentinels[..1])), &[]);
+    let refused = run_on_nodes("bootstrap", &url(ports(&sentinels[..3])), &[]);
     assert_contains(&refused.stderr, &["unsafe unfenced-primary", "List every Sentinel"]);
     bootstrap_and_serve(&url(ports(&sentinels)), &[]).await;
 }

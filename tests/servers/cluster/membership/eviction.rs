@@ -185,3 +185,14 @@ async fn a_policy_change_with_an_eviction_is_detected_without_a_probe() {
     assert_not_granted(&proxy, "job").await;
     wait_for_new_incarnation(&cluster.nodes[0], previous).await;
 }
+
+#[tokio::test]
+async fn a_proxy_that_starts_before_an_unsafe_server_exits_when_it_responds() {
+    let mut node = Redis::start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
+    node.kill();
+    let mut proxy = Proxy::builder().urls(&[node.url()]).patient().spawn().await;
+
+    node.restart();
+    assert_eq!(proxy.process.wait_for_exit().await.code(), Some(69));
+    assert_contains(&proxy.log(), &["unsafe eviction", "refusing this configuration"]);
+}
