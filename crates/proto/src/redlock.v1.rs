@@ -3201,7 +3201,7 @@ pub struct WhoAmIRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WhoAmIResponse {
     /// Name of the identity in the access file. Empty if the caller is unknown, or if the proxy has no
-    /// access file and therefore allows everything.
+    /// access file.
     #[prost(string, tag = "1")]
     pub identity: ::prost::alloc::string::String,
     /// Reason why the caller was not authenticated. Empty if it was, or if authentication is not
@@ -3215,10 +3215,12 @@ pub struct WhoAmIResponse {
     /// Patterns of additional lock names that the caller may inspect.
     #[prost(string, repeated, tag = "4")]
     pub see: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether the caller may view the status of the Redis servers.
+    /// Whether the caller may change the cluster. With an access file, viewing the status of the Redis
+    /// servers needs this too.
     #[prost(bool, tag = "5")]
     pub operate: bool,
-    /// Patterns of the lock names that the caller may revoke.
+    /// Patterns of the lock names that the caller may revoke. Without an access file, it is empty for
+    /// a caller on another machine, which may still revoke without `now`.
     #[prost(string, repeated, tag = "6")]
     pub force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Longest `hold_for` that this proxy accepts from the caller. Zero if long holds are disabled.
@@ -3238,11 +3240,13 @@ pub struct RevokeRequest {
     pub reason: ::prost::alloc::string::String,
     /// Public ID of the lease to revoke, from `Holder.lease` or `HeldLock.lease`. The call fails with
     /// FAILED_PRECONDITION if a different lease holds the lock. Default: whichever lease holds it.
+    /// With `now`, 16 zeros match no lease, and delete only the guards of a long hold.
     #[prost(string, tag = "3")]
     pub if_lease: ::prost::alloc::string::String,
     /// Whether to delete the lease immediately instead of letting it expire. If the holder is still
     /// running, the lock can have two holders until it notices, so use this only for holders known to
-    /// be dead. Default: false.
+    /// be dead. Set `if_lease` too, because a request that arrives late would free a later holder's
+    /// lock. Default: false.
     #[prost(bool, tag = "4")]
     pub now: bool,
 }
