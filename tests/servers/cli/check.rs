@@ -198,6 +198,9 @@ async fn eviction_is_found() {
         let cluster = cluster_with_eviction(policy).await;
         let output = check(&cluster);
         assert_only_finding(&output, "eviction", severity, &cluster.nodes[1].address());
+        for text in [&output.stdout, &output.stderr] {
+            assert!(!text.contains("resume"), "the override is recommended: {text}");
+        }
     }
 
     // A server without a memory limit evicts nothing.
