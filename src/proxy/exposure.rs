@@ -14,12 +14,11 @@ pub(super) fn default_rules(config: &ProxyConfig) -> DefaultRules {
     }
 }
 
-/// Returns whether the status page serves other machines. An access file still decides what they
-/// see.
+/// Returns whether the status page serves visitors on other machines who have no credentials.
+///
+/// An access file is no such setting, because the `lock` permission of `anybody` includes `see`.
 pub(super) fn page_admits_remote_visitors(config: &ProxyConfig) -> bool {
-    config.faces.page == PageMode::Public
-        || config.access.file.is_some()
-        || !config.faces.page_hosts.is_empty()
+    config.faces.page == PageMode::Public || !config.faces.page_hosts.is_empty()
 }
 
 /// Returns a warning if other machines can call the API without credentials.
@@ -42,40 +41,52 @@ pub(crate) fn open_api_warning(config: &ProxyConfig) -> Option<&'static str> {
     })
 }
 
-/// Returns a note for each kind of client that a proxy refuses because it has no access file.
+/// Returns a note for each kind of client that a proxy refuses by default.
 ///
 /// A restriction that no client can meet, as on a loopback port, has no note.
 pub(crate) fn restrictions(config: &ProxyConfig) -> Vec<String> {
+    [api_note(config), page_note(config)].into_iter().flatten().collect()
+}
+
+fn api_note(config: &ProxyConfig) -> Option<String> {
     if config.access.file.is_some() {
-        return Vec::new();
+        return None;
     }
 
-    let mut notes = Vec::new();
     let rules = default_rules(config);
     if rules.requires_certificate {
-        notes.push(format!(
+        return Some(format!(
             "note: clients of {} need a certificate, because tls.client_ca_file is set without \
              access.file. If some have none, remove that key or set access.file",
             config.listen
         ));
-    } else if rules.restricts_remote_peers && !is_loopback(config.listen) {
-        notes.push(
-            "note: without access.file, other machines can lock, but cannot use `revoke --now`, \
-             `unhold`, `run --force` or a release by name or token, nor change a hold or the \
-             cluster. If they need to, set access.file"
-                .to_owned(),
-        );
     }
 
+    (rules.restricts_remote_peers && !is_loopback(config.listen)).then(|| {
+        "note: without access.file, other machines can lock, but cannot use `revoke --now`, \
+         `unhold` or a release by name or token, replace a marker after `run --force`, or change \
+         a hold or the cluster. If they need to, set access.file"
+            .to_owned()
+    })
+}
+
+fn page_note(config: &ProxyConfig) -> Option<String> {
     let has_local_page = config.faces.page == PageMode::On && !page_admits_remote_visitors(config);
-    if has_local_page && !is_loopback(config.metrics_listen) {
-        notes.push(format!(
-            "note: other machines get metrics and health checks from {}, but not the status page. \
-             If they need it, set access.file or page = \"public\"",
-            config.metrics_listen
-        ));
+    if !has_local_page || is_loopback(config.metrics_listen) {
+        return None;
     }
-    notes
+
+    let address = config.metrics_listen;
+    Some(match config.access.file {
+        Some(_) => format!(
+            "note: other machines get the status page from {address} only after a login. To \
+             serve it to `anybody` too, set page = \"public\""
+        ),
+        None => format!(
+            "note: other machines get metrics and health checks from {address}, but not the \
+             status page. If they need it, set access.file for a login, or page = \"public\""
+        ),
+    })
 }
 
 fn is_loopback(address: SocketAddr) -> bool {

@@ -41,7 +41,7 @@ fn identity_text(me: &WhoAmIResponse) -> String {
     }
 
     let who = if me.identity.is_empty() {
-        "anonymous (this proxy does not authenticate clients)"
+        "anonymous (this proxy has no access file)"
     } else {
         &me.identity
     };

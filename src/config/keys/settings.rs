@@ -76,7 +76,7 @@ settings! {
         default: "true",
         shape: ConfigValueKind::Number,
         help: "Serve the status page, which shows lock names and their holders: true, false or \
-               public. Other machines get it only with public, access.file or page_hosts",
+               public. Other machines get it without a login only with public or page_hosts",
     }
 
     PAGE_HOSTS: Vec<String> {
@@ -186,7 +186,8 @@ settings! {
         default: "true",
         shape: ConfigValueKind::Number,
         help: "Reject requests that access.file does not allow. If false, they are logged but \
-               still served. Without access.file, false gives other machines full access",
+               still served. Without access.file, false gives other machines full access, \
+               unless tls.client_ca_file is set",
     }
 
     ACCESS_PROTECT_METRICS: bool {

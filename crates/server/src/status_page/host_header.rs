@@ -65,8 +65,9 @@ fn refusal(host: &str) -> ApiError {
     let message = format!(
         "the host name {host:?} is not allowed for the status page\nThis check prevents DNS \
          rebinding, in which another website reads the page through your browser.\nIf the name is \
-         yours, add it to page_hosts in the proxy's configuration and restart the proxy.\nUntil \
-         then, use the IP address, or localhost through `ssh -L`."
+         yours, add it to page_hosts in the proxy's configuration and restart the proxy. That also \
+         opens the page to other machines.\nOtherwise, use the IP address, or localhost through \
+         `ssh -L`."
     );
     ApiError::new(ErrorCode::PermissionDenied, message)
 }

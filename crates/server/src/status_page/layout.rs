@@ -45,7 +45,7 @@ pub(super) struct PageLayout<'a> {
     pub title: String,
     /// Health level, which determines the favicon's colour.
     pub health_level: HealthLevel,
-    /// The client's identity, or empty if the proxy does not authenticate clients.
+    /// The client's identity, or empty if the proxy has no access file.
     pub identity: &'a str,
     /// The cluster and proxy, or `None` if the client is not authenticated.
     pub source: Option<&'a ClusterAndProxy>,

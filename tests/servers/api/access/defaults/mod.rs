@@ -180,7 +180,7 @@ async fn check_notes_only_the_restrictions_that_a_client_can_meet() {
         (&["--page", "public"], &["revoke --now"]),
         (&["--page", "false"], &["revoke --now"]),
         (&client_ca.concat(), &["status page", "need a certificate"]),
-        (&["--access-file", path_str(&access)], &[]),
+        (&["--access-file", path_str(&access)], &["status page"]),
     ];
     for (flags, expected) in cases {
         assert_eq!(notes(&[&WILDCARD, flags]), (code, expected.to_vec()), "{flags:?}");
