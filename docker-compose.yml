@@ -24,7 +24,7 @@ x-proxy: &proxy
   environment:
     REDLOCKD_LISTEN: 0.0.0.0:50051
     REDLOCKD_METRICS_LISTEN: 0.0.0.0:9464
-    # The Docker host is not a local peer of a container. These two let it, and every other caller,
+    # The Docker host is no local client of a container. These two let it, and every other caller,
     # run operator commands such as `redlockd unhold NAME`, and read the status page.
     REDLOCKD_ACCESS_ENFORCE: "false"
     REDLOCKD_PAGE: public

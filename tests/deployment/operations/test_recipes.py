@@ -1,4 +1,4 @@
-"""Runs the manual's recipes for containers. Each proxy has its own network, so its callers are not local peers."""
+"""Runs the manual's recipes for containers. Each proxy has its own network, so its callers are not local."""
 
 import re
 import shlex
