@@ -190,6 +190,23 @@ async fn a_proxy_from_which_resume_was_removed_keeps_leases_but_grants_nothing()
 }
 
 #[tokio::test]
+async fn the_command_ends_a_policy_conflict_after_a_loss_of_all_data() {
+    let cluster = Deployment::nodes(1).patient().without_bootstrap();
+    let earlier = cluster.proxy().flags(&RESUME).start().await;
+    cluster.wait_for_id().await;
+    drop(earlier);
+
+    let proxy = cluster.proxy().spawn().await;
+    assert_refuses_resume(&proxy).await;
+    cluster.nodes[0].cli(&["FLUSHALL"]);
+    proxy.wait_for_voting(0).await;
+
+    let output = run(&proxy, &["nodes", "on-data-loss", "wait"]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    wait_for_quarantine(&proxy, 0).await;
+}
+
+#[tokio::test]
 async fn check_and_bootstrap_report_a_resume_that_the_configuration_lacks() {
     let cluster = Deployment::nodes(1).patient().without_bootstrap();
     let _proxy = cluster.proxy().flags(&RESUME).start().await;
