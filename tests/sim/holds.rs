@@ -10,7 +10,7 @@ use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::HoldMode;
 
 use crate::fake_redis::EvictionPolicy;
-use crate::faults::Fault;
+use crate::faults::{Fault, SurvivingData};
 use crate::oracle::history::RunTime;
 use crate::partial::{is_lease_traffic, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
@@ -224,7 +224,8 @@ async fn callers_keep_trying(stage: ScenarioDriver) {
     stage.require_hold(1).await;
 }
 
-/// Lets every node evict all keys with an expiry, after a job has released its lease.
+/// Lets every node evict all keys with an expiry, after a job has released its lease. During the
+/// quarantine, the nodes restart with their data, and so do the proxies.
 async fn evicted_hold(stage: ScenarioDriver) {
     let nodes = stage.world.size.nodes;
     for site in 0..nodes {
@@ -250,8 +251,18 @@ async fn evicted_hold(stage: ScenarioDriver) {
     }
     stage.require("no copy after the eviction", stage.copies(0).iter().all(Option::is_none));
 
+    let is_recovering = |site| stage.world.record_at(site).is_some_and(|it| it.joining.is_some());
+    stage.eventually("the quarantine", || (0..nodes).all(is_recovering)).await;
+    for site in 0..nodes {
+        let down = Duration::from_millis(1);
+        Fault::Crash { site, down, keeps: SurvivingData::Everything }.inject(&stage.world).await;
+    }
+    for proxy in 0..2 {
+        stage.world.replace_proxy(proxy, Duration::ZERO).await;
+    }
+
+    stage.wait_for_voters(1, nodes).await;
     stage.start_repairs(1);
-    stage.wait(2 * TTL_MS).await;
     stage.require_hold(1).await;
     stage.require_equal_copies(0, true);
     stage.require_ended(1, &id).await;

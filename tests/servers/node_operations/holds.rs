@@ -2,6 +2,7 @@
 
 use redlockd_cluster::node::reserved_keys::RECORD_KEY;
 use redlockd_cluster::node::wire::resp::RespValue;
+use redlockd_engine::membership::MembershipRecordChange;
 
 use super::resync::RECOVERING;
 use super::*;
@@ -48,6 +49,35 @@ async fn a_hold_replaces_other_leases_only_on_a_recovering_node() {
         node.control.put(KEY, b"five failed logins", None);
         let reply = node.one(copy("joining=m", &read)).await;
         assert_other_value(&reply, Some(b"five failed logins"), None);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_hold_index_records_an_eviction_until_the_node_votes_again() {
+    on_every_node(async |node| {
+        let hold = request_value(1, 1, 1);
+        node.one(acquire(KEY, &hold, LONG)).await;
+        node.one(write_hold("extend", &hold)).await;
+
+        let records = [
+            ("redlockd/1 run_id=r joining=m because=restarted", 2),
+            ("redlockd/1 run_id=s joining=n because=restarted", 2),
+            ("redlockd/1 run_id=s nodes=a", 1),
+            ("redlockd/1 run_id=t joining=o because=restarted", 1),
+        ];
+        let mut expected = "redlockd/1 run_id=evicted nodes=a";
+        node.control.put(RECORD_KEY, expected.as_bytes(), None);
+        for (new, members) in records {
+            let change =
+                MembershipRecordChange { expected: expected.into(), new: new.into(), lift: None };
+            assert_eq!(
+                node.one(Operation::Record { key: RECORD_KEY.into(), change }).await,
+                Reply::Yes
+            );
+            assert_eq!(run(node, &format!("'ZCARD', '{HOLD_INDEX_KEY}'")), members, "{new}");
+            expected = new;
+        }
     })
     .await;
 }

@@ -189,6 +189,11 @@ impl<'a> HoldStore<'a> {
         self.index.size()
     }
 
+    /// See [`HoldIndex::was_evicted`].
+    pub(crate) fn was_evicted(&self) -> bool {
+        self.index.was_evicted()
+    }
+
     pub(crate) fn nodes(&self) -> NodeSet {
         self.nodes
     }

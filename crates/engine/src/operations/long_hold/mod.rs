@@ -98,7 +98,7 @@ impl Hold {
     }
 
     /// Returns whether this hold replaces one that no node stores after an eviction.
-    pub fn replaces_evicted(&self) -> bool {
+    pub fn is_replacement(&self) -> bool {
         self.evidence == HoldEvidence::Listed
     }
 

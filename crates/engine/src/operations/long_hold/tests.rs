@@ -1,4 +1,4 @@
-use super::index::entry_text;
+use super::index::{EVICTION_MARKER, entry_text};
 use super::*;
 use crate::lease::tombstone::{TombstoneKind, Tombstones, lease_hash};
 use crate::quorum::Quorum;
@@ -202,7 +202,7 @@ fn a_quarantine_ends_a_lease_unless_a_quorum_of_voters_may_have_renewed_it() {
     use QuarantineStage::{Over, Running, Skipped};
     let index = index();
     let is_released = |nodes, stage, is_previous_quorum| {
-        read(&index, nodes).surviving_hold(stage, |_| is_previous_quorum).unwrap().is_released()
+        read(&index, nodes).hold_to_restore(stage, |_| is_previous_quorum).unwrap().is_released()
     };
 
     assert!(!is_released("1a - - ?", Running, false) && !is_released("1a - - ?", Skipped, false));
@@ -214,17 +214,24 @@ fn a_quarantine_ends_a_lease_unless_a_quorum_of_voters_may_have_renewed_it() {
     let mut without_votes = LockValuesByNode::new(KEY, &index, Quorum::of(1).unwrap());
     let stored = read(&index, "1a").stored().next().map(|(_, stored)| stored.clone());
     without_votes.record(0, stored, None);
-    assert!(without_votes.surviving_hold(Over, |_| false).unwrap().is_released());
+    assert!(without_votes.hold_to_restore(Over, |_| false).unwrap().is_released());
 }
 
 #[test]
-fn a_listed_hold_is_replaced_unless_a_node_stores_it_or_a_tombstone_has_freed_its_lock() {
+fn an_evicted_hold_is_replaced_unless_a_node_stores_it_or_a_tombstone_has_freed_its_lock() {
     let replacement = |tombstones: [TombstoneKind; 2], nodes| {
         let mut index = index();
         for (kind, number) in tombstones.into_iter().zip(1..) {
             index.add(0, &kind.member(KEY, &lease(number)), 90_000);
         }
-        read(&index, nodes).replacement_for_evicted()
+        let restore =
+            |index: &HoldIndex, stage| read(index, nodes).hold_to_restore(stage, |_| false);
+        let is_replaced = |hold: Option<Hold>| hold.is_some_and(|hold| hold.is_replacement());
+        assert!(!is_replaced(restore(&index, QuarantineStage::Over)), "without an eviction");
+
+        index.add(0, EVICTION_MARKER, 90_000);
+        assert!(!is_replaced(restore(&index, QuarantineStage::Running)));
+        restore(&index, QuarantineStage::Skipped).filter(Hold::is_replacement)
     };
     use TombstoneKind::{Closed, Deleted, Released};
 
