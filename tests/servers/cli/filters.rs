@@ -3,7 +3,8 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use redlockd_cli::platform;
 
 use super::run::{run_command, run_job, spawn_run, wait_for_line};
@@ -49,10 +50,34 @@ async fn a_slow_filter_finishes_under_the_lock() {
 }
 
 #[tokio::test]
-async fn a_process_that_reads_the_input_of_run_or_an_open_pipe_is_no_filter() {
+async fn a_filter_finishes_although_a_helper_keeps_its_pipe_open() {
+    if platform::is_portable() {
+        return;
+    }
     let deployment = Deployment::nodes(1).patient().start().await;
 
-    for script in ["sleep 600 <&0 &", "sleep 600 | sleep 600 &"] {
+    // `tac` writes only at the end of its input. The child of `xargs` reads no pipe.
+    for (filter, helper) in [
+        ("tac", "sleep 600"),
+        ("tac", "(trap '' TERM; sleep 600)"),
+        ("tac", "setsid sleep 600"),
+        ("tac", "sleep 600 | cat"),
+        ("xargs -I {} sh -c 'sleep 2; echo {}'", "sleep 600"),
+    ] {
+        let script = format!("exec > >({filter}); {helper} & echo data");
+        let flags = ["--ttl", "1m", "--grace", "500ms"];
+        let output = run_job(&deployment.proxy, &flags, &["bash", "-c", &script]);
+
+        assert_eq!((output.code, output.stdout.as_str()), (DONE, "data\n"), "{script}");
+        assert_contains(&output.stderr, &["left running", "sleep (process "]);
+    }
+}
+
+#[tokio::test]
+async fn a_helper_that_reads_the_input_of_run_or_feeds_a_filter_keeps_the_exit_code() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+
+    for script in ["sleep 600 <&0 &", "sleep 600 | cat &"] {
         let mut command = run_command(&[&deployment.proxy], &[], &["bash", "-c", script]);
         let mut run = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         run.stdin.take().unwrap().write_all(b"unread").unwrap();
@@ -105,6 +130,42 @@ async fn a_filter_is_suspended_with_run_and_does_not_delay_a_termination_signal(
     run.signal(Signal::SIGTERM);
     assert_eq!(run.wait_for_exit().await.code(), Some(TEMPORARY));
     assert!(!platform::is_running(filter));
+}
+
+#[tokio::test]
+async fn a_signal_or_a_revocation_that_cuts_the_output_leaves_the_period_open() {
+    if platform::is_portable() {
+        return;
+    }
+    // The filter reports its PID once `run` has had time to find it.
+    let script =
+        "exec > >(while kill -0 $$; do :; done; sleep 1; echo $BASHPID > $0; exec sleep 600)";
+
+    for period in ["--once-per=month", "--at-most-every=1h"] {
+        for cause in ["signal", "shutdown", "revocation"] {
+            let deployment = Deployment::nodes(1).patient().start().await;
+            let proxy = &deployment.proxy;
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let command = ["bash", "-c", script, file.path().to_str().unwrap()];
+            let mut run = spawn_run(&[proxy], &[period], &command);
+            let filter = Pid::from_raw(wait_for_line(file.path()).await.parse().unwrap());
+
+            if cause == "revocation" {
+                let revoke = ["revoke", "--server", &proxy.url(), "--reason=test", "orders/42"];
+                assert!(redlockd().args(revoke).output().unwrap().status.success());
+            } else {
+                run.signal(Signal::SIGTERM);
+            }
+            if cause == "shutdown" {
+                // `run` may have terminated the filter already.
+                let _ = kill(filter, Signal::SIGTERM);
+            }
+            assert_eq!(run.wait_for_exit().await.code(), Some(TEMPORARY), "{period} {cause}");
+
+            let next = run_job(proxy, &[period, "--wait", "15s"], &["echo", "ran"]);
+            assert_eq!(next.stdout, "ran\n", "{period} {cause}: {}", next.stderr);
+        }
+    }
 }
 
 #[tokio::test]

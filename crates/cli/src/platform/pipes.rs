@@ -12,17 +12,22 @@ pub(crate) fn is_writable(stream: BorrowedFd<'_>) -> bool {
     has_event(stream, POLLOUT)
 }
 
-/// Returns whether the standard input of `pid` is a pipe without a writer, other than the input of
-/// this process. Returns `false` if `/proc` does not show it.
-pub(super) fn reads_closed_pipe(pid: Pid) -> bool {
-    let path = format!("/proc/{pid}/fd/0");
-    let Ok(input) = fs::metadata(&path) else { return false };
+/// Returns whether the standard input of `pid` is a pipe, other than the input of this process.
+/// Returns `false` if `/proc` does not show it.
+pub(super) fn reads_pipe(pid: Pid) -> bool {
+    let Ok(input) = fs::metadata(format!("/proc/{pid}/fd/0")) else { return false };
     let is_inherited = fs::metadata("/proc/self/fd/0")
         .is_ok_and(|own| (own.dev(), own.ino()) == (input.dev(), input.ino()));
-    if is_inherited || !input.file_type().is_fifo() {
+    !is_inherited && input.file_type().is_fifo()
+}
+
+/// Returns whether [`reads_pipe`] is true, and the pipe has no writer.
+pub(super) fn reads_closed_pipe(pid: Pid) -> bool {
+    if !reads_pipe(pid) {
         return false;
     }
 
+    let path = format!("/proc/{pid}/fd/0");
     let Ok(pipe) = File::options().read(true).custom_flags(O_NONBLOCK).open(&path) else {
         return false;
     };

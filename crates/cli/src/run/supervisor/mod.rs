@@ -39,8 +39,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct CommandExit {
     /// The command's exit code, or 75 if the lease was lost or the output was cut.
     pub(super) code: ExitCode,
-    /// The termination signal that was forwarded to the command, or with which the terminal killed
-    /// it. The command may then have left its work unfinished, whatever its exit code.
+    /// The termination signal that was forwarded to the command, that cut its output, or with which
+    /// the terminal killed it. The work may then be unfinished, whatever the exit code.
     pub(super) interrupted_by: Option<Signal>,
     pub(super) completion: Completion,
 }
@@ -51,7 +51,7 @@ pub(super) enum Completion {
     NotStarted,
     /// The command has exited or was terminated.
     Ended,
-    /// The command has succeeded, but a filter of its output had to be terminated.
+    /// The command has succeeded, but a filter of its output has exceeded a time limit.
     OutputCut,
 }
 
