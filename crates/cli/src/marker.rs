@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use jiff::Timestamp;
 use redlock_proto::{GetResponse, Holder};
 
@@ -115,9 +116,12 @@ pub(crate) async fn find_first(
     job: &str,
     periods: impl IntoIterator<Item = Period>,
 ) -> Result<Option<(Period, Marker)>, CliError> {
-    for period in periods {
-        let response = hold_lookup::get(servers, &name(job, &period)).await?;
-        if let Some(marker) = Marker::from_response(&response) {
+    let lookups = periods.into_iter().map(|period| async move {
+        let response = hold_lookup::get(servers, &name(job, &period)).await;
+        (period, response)
+    });
+    for (period, response) in join_all(lookups).await {
+        if let Some(marker) = Marker::from_response(&response?) {
             return Ok(Some((period, marker)));
         }
     }
