@@ -18,7 +18,7 @@ impl Client {
     /// election.
     ///
     /// With [`at_most_every`](LockRequest::at_most_every), `work` returns a `Result`, or `()` if it
-    /// cannot fail. An `Err` ends the period, and is returned even with `repeat`.
+    /// cannot fail. If there is a period, an `Err` ends it, and is returned even with `repeat`.
     ///
     /// ```no_run
     /// # async fn example(client: redlock_client::Client) {
@@ -35,11 +35,12 @@ impl Client {
         mut work: impl FnMut(Lease) -> W,
     ) -> Result<W::Output, AcquireError> {
         let request = request.wait(Duration::MAX).into_kind::<Plain>();
+        let has_period = request.lock.min_hold.is_some();
         loop {
             let lease = request.clone().acquire().await?;
             let done = lease.run_block(work(lease.clone_guard()), W::Output::is_failure).await;
             if let Ok(done) = lease.release_after(done).await
-                && (!request.repeats || done.is_failure())
+                && (!request.repeats || (has_period && done.is_failure()))
             {
                 return Ok(done);
             }
