@@ -147,8 +147,8 @@ def _parse_address(text: str, credentials: Credentials) -> Address:
     if is_bare and not is_encrypted and credentials.token_file and not _is_loopback(host):
         shown = sanitize(text)
         raise Invalid(
-            f"{shown}: with a token, the address needs a scheme; "
-            f"write https://{shown}, or http://{shown} to send the token unencrypted"
+            f"{shown}: the token would be sent unencrypted; "
+            f"write https://{shown}, or http://{shown} if the network encrypts it"
         )
     return Address(url.rstrip("/"), host, port or (443 if is_encrypted else 80), is_encrypted)
 

@@ -71,7 +71,7 @@ class BaseLease:
 
         The token is higher than that of every earlier holder, except holders that share the lock or
         use another slot. It is `None` only if the lock was acquired with `best_effort_token`, while no
-        token could be issued.
+        token could be issued. That includes such a lease after `attach`.
         """
         return self._state.token
 
