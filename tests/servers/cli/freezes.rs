@@ -233,7 +233,8 @@ async fn an_ended_hold_leaves_no_lasting_data() {
     let proxy = cluster.proxy().flags(&["--nodes-probe-interval", "200ms"]).start().await;
 
     let script = "local count = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
-                  if redis.call('TTL', key) > 3600 then count = count + 1 end end return count";
+                  if key == 'redlockd:holds' or redis.call('TTL', key) > 3600 then \
+                  count = count + 1 end end return count";
     let lasting_keys = || {
         Vec::from_iter(
             cluster.nodes.iter().map(|node| node.cli(&["EVAL", script, "0"]).trim().to_owned()),

@@ -295,7 +295,9 @@ impl Setup {
 
     /// Leaves locks on the single node at `url`, and then attempts the intended bootstrap.
     async fn try_another_setup(&self, url: String) -> String {
-        let proxy = proxy_on(&[url]).flags(&RESUME).start().await;
+        let urls = [url];
+        proxy_on(&urls).bootstrap().await;
+        let proxy = proxy_on(&urls).start().await;
         for (name, slots) in [(r#"Zoë's "a\b" c"#, 0), ("//tree/leaf", 0), ("pool", 2)] {
             let request = AcquireRequest { slots, wait: seconds(50), ..request_for(name) };
             granted(&mut proxy.client().await, request).await;

@@ -95,10 +95,13 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
         contended(&mut client, long_lease_request("held")).await;
 
         assert_renews(&mut client, &held.lock_id).await;
-        let left =
-            until("the key to be restored", || async { cluster.nodes[0].pttl("held") }).await;
-        let values = Vec::from_iter(cluster.nodes.iter().map(|node| node.value("held")));
-        assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
+        // The key of the refused attempt can reach this node first.
+        until("the key to be restored", || async {
+            let values = Vec::from_iter(cluster.nodes.iter().map(|node| node.value("held")));
+            values.iter().all(|value| *value == values[0]).then_some(())
+        })
+        .await;
+        let left = cluster.nodes[0].pttl("held").unwrap();
         assert!((1..=LONG_TTL_SECONDS as i64 * 1_000).contains(&left), "{left}");
     }
 
