@@ -1,6 +1,6 @@
 -- Compares and swaps the node's membership record (M), which holds its own incarnation ID and those
--- of the other nodes. A server's first record also gets an eviction baseline. The hold index has the
--- member `evicted` from the start of a recovery after an eviction until the node votes again.
+-- of the other nodes. A server's first record also gets an eviction baseline. A node that votes again
+-- loses the marker that eviction.lua adds to its hold index.
 --
 -- KEYS   the record key
 -- ARGV   the expected record (empty: none), the new record, the token ceiling as other nodes store
@@ -12,28 +12,18 @@
 -- The node may vote only with the other nodes' ceiling, so the record stays unchanged if the
 -- ceiling cannot be written. Safe to repeat: the second call finds a different record.
 
--- Updates the eviction marker for a change of the record. Unlike `evicted_keys`, the marker survives a
--- restart. A Redis user without sorted set commands has no index.
-local function update_eviction_marker(old, new)
-  local index = 'redlockd:holds'
-  if string.find(old, ' run_id=evicted ', 1, true) then
-    local ends = try('ZREVRANGE', index, 0, 0, 'WITHSCORES')[2]
-    if ends then try('ZADD', index, ends, 'evicted') end
-  elseif string.find(old, ' joining=', 1, true) and not string.find(new, ' joining=', 1, true) then
-    try('ZREM', index, 'evicted')
-  end
-end
-
 arity.M = 3
 operations.M = function(key, expected, new, given)
   if (read(key) or '') ~= expected then return 0 end
   local function write()
     if given ~= '' then raise_ceiling(given) end
     call('SET', key, new)
-    update_eviction_marker(expected, new)
   end
   -- A server that restarts with its data can be full, and its leases need its vote.
   if expected ~= '' and string.find(expected .. new, ' joining=', 1, true) then even_if_full(write) else write() end
+  if string.find(expected, ' joining=', 1, true) and not string.find(new, ' joining=', 1, true) then
+    try('ZREM', 'redlockd:holds', 'evicted')
+  end
 
   -- A server without redlockd's keys has evicted no lock so far (see eviction.lua).
   if expected == '' and not read('redlockd:identity') and not read('redlockd:evictions') then

@@ -54,16 +54,19 @@ async fn a_hold_replaces_other_leases_only_on_a_recovering_node() {
 }
 
 #[tokio::test]
-async fn the_hold_index_records_an_eviction_until_the_node_votes_again() {
+async fn the_hold_index_keeps_the_eviction_marker_until_the_node_votes_again() {
     on_every_node(async |node| {
         let hold = request_value(1, 1, 1);
         node.one(acquire(KEY, &hold, LONG)).await;
         node.one(write_hold("extend", &hold)).await;
+        run(node, &format!("'ZADD', '{HOLD_INDEX_KEY}', '9000000000000', 'evicted'"));
 
+        // A Sentinel failover also invalidates the record with `evicted`, but must add no marker.
         let records = [
             ("redlockd/1 run_id=r joining=m because=restarted", 2),
             ("redlockd/1 run_id=s joining=n because=restarted", 2),
             ("redlockd/1 run_id=s nodes=a", 1),
+            ("redlockd/1 run_id=evicted nodes=a", 1),
             ("redlockd/1 run_id=t joining=o because=restarted", 1),
         ];
         let mut expected = "redlockd/1 run_id=evicted nodes=a";

@@ -15,7 +15,7 @@ use redlockd_engine::mutant;
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use tracing::warn;
 
-use crate::node::reserved_keys::{IDENTITY_KEY, RECORD_KEY};
+use crate::node::reserved_keys::{HOLD_INDEX_KEY, IDENTITY_KEY, RECORD_KEY};
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::scripts::eviction_script;
 use crate::node::wire::server_info::{field, first_text, parse_replication};
@@ -320,8 +320,8 @@ impl DataLossDetector {
         };
         let run_id = self.run_id.get().map_or("", |run_id| run_id);
 
-        let mut words = vec!["EVAL", eviction_script(), "4"];
-        words.extend([RECORD_KEY, BASELINE_KEY, STATISTICS_KEY, IDENTITY_KEY]);
+        let mut words = vec!["EVAL", eviction_script(), "5"];
+        words.extend([RECORD_KEY, BASELINE_KEY, STATISTICS_KEY, IDENTITY_KEY, HOLD_INDEX_KEY]);
         words.extend([run_id, &assumed]);
         words.extend(statistics.iter().map(|reply| reply.as_ref().map_or("", first_text)));
         resp::write_command(out, &words);
