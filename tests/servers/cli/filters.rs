@@ -74,6 +74,21 @@ async fn a_filter_finishes_although_a_helper_keeps_its_pipe_open() {
 }
 
 #[tokio::test]
+async fn a_helper_without_the_pipe_of_a_filter_outlives_that_filter() {
+    if platform::is_portable() {
+        return;
+    }
+    let deployment = Deployment::nodes(1).patient().start().await;
+
+    // The first `sleep` stands for a tunnel that the filter needs after the end of its input.
+    let script = "sleep 600 & tunnel=$!; exec > >(tac; sleep 1; kill -0 $tunnel && echo sent); \
+                  sleep 600 & echo data";
+    let output = run_job(&deployment.proxy, &["--ttl", "1m"], &["bash", "-c", script]);
+
+    assert_eq!((output.code, output.stdout.as_str()), (DONE, "data\nsent\n"), "{}", output.stderr);
+}
+
+#[tokio::test]
 async fn a_helper_that_reads_the_input_of_run_or_feeds_a_filter_keeps_the_exit_code() {
     let deployment = Deployment::nodes(1).patient().start().await;
 

@@ -36,6 +36,15 @@ pub(super) fn reads_closed_pipe(pid: Pid) -> bool {
     has_event(pipe.as_fd(), POLLHUP)
 }
 
+/// Returns whether `pid` has a descriptor of the pipe that is the standard input of `reader`.
+pub(super) fn has_input_of(pid: Pid, reader: Pid) -> bool {
+    let Ok(input) = fs::metadata(format!("/proc/{reader}/fd/0")) else { return false };
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    descriptors
+        .filter_map(|descriptor| fs::metadata(descriptor.path()).ok())
+        .any(|file| (file.dev(), file.ino()) == (input.dev(), input.ino()))
+}
+
 fn has_event(stream: BorrowedFd<'_>, event: c_short) -> bool {
     let mut entry = libc::pollfd { fd: stream.as_raw_fd(), events: event, revents: 0 };
     // SAFETY: the call writes only to `entry`, which outlives it.

@@ -113,7 +113,10 @@ impl SupervisedCommand {
                 self.unblock_filters(&filters, waited, policy, &mut wait);
             }
 
-            let timeout = if filters.is_empty() || wait.interrupted_by.is_some() {
+            let is_ending = |helper: &ProcessInfo| contains(&wait.ended_helpers, helper);
+            let timeout = if filters.is_empty() && !self.tree.helpers().iter().any(is_ending) {
+                LEFTOVER_TIMEOUT
+            } else if filters.is_empty() || wait.interrupted_by.is_some() {
                 wait.kill_after.unwrap_or_default() + LEFTOVER_TIMEOUT
             } else {
                 FILTER_TIMEOUT
@@ -157,9 +160,9 @@ impl SupervisedCommand {
         }
     }
 
-    /// Terminates the helpers if no filter can finish, because they may keep the pipes open.
+    /// Terminates the helpers that keep the pipes open, if no filter can finish.
     ///
-    /// Until then the helpers stay, because a filter may need one, such as an SSH tunnel.
+    /// The other helpers stay, because a filter may need one, such as an SSH tunnel.
     fn unblock_filters(
         &self,
         filters: &[ProcessInfo],
@@ -171,7 +174,7 @@ impl SupervisedCommand {
         let are_blocked = ProcessTree::are_blocked(filters);
         match wait.kill_after {
             None if are_blocked => {
-                wait.ended_helpers = self.tree.helpers();
+                wait.ended_helpers = self.tree.blocking_helpers(filters);
                 wait.kill_after = Some(waited + policy.grace);
                 self.tree.request_exit_of(wait.ended_helpers.clone(), policy.signal);
             }
