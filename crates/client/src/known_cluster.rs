@@ -17,7 +17,7 @@ pub(crate) type NamedAddress = (String, u16);
 static CLUSTERS: Mutex<BTreeMap<Vec<NamedAddress>, Arc<KnownCluster>>> =
     Mutex::new(BTreeMap::new());
 
-/// What the responses from one list of proxies have revealed about their cluster.
+/// The cluster state that the responses from one list of proxies have revealed.
 #[derive(Debug, Default)]
 pub(crate) struct KnownCluster(Mutex<State>);
 

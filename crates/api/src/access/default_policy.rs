@@ -10,7 +10,7 @@ use redlockd_cluster::node::time_and_random::Env;
 use super::PeerCredentials;
 use super::denials::DenialLog;
 
-/// What a caller may do without an access file.
+/// The rights of a caller without an access file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DefaultAccess {
     /// Everything.

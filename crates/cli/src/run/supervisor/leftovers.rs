@@ -26,7 +26,7 @@ const FILTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of leftovers that a message names.
 const MAX_LEFTOVERS_SHOWN: usize = 5;
 
-/// What has happened during the wait for the leftovers.
+/// The state of the wait for the leftovers.
 #[derive(Default)]
 struct Wait {
     /// The filters that have not finished.
