@@ -59,7 +59,7 @@ pub struct AcquireRequest {
     /// limits the number of holders.
     ///
     /// Slot 0 is the lock `name`, and the other slots are the locks `name#1`, `name#2` and so on. The
-    /// name is therefore limited to 508 bytes. Version 0.1.0 proxies only use slot 0.
+    /// name is therefore limited to 508 bytes.
     #[prost(uint32, tag = "12")]
     pub slots: u32,
     /// Reason for taking the lock, shown to anyone who looks up its holder: at most 256 bytes of UTF-8
@@ -68,9 +68,9 @@ pub struct AcquireRequest {
     pub reason: ::prost::alloc::string::String,
     /// Whether to revoke the current holder's lease, as `OperatorService.Revoke` does. The caller then
     /// waits, behind any existing waiters, until that lease is released or expires. Requires the
-    /// `force` permission, a non-zero `wait` and an exclusive lock on one name. Older proxies ignore
-    /// this field and only wait. Every request with this field revokes the holder that it finds, so do
-    /// not repeat it when you continue a wait. Default: false.
+    /// `force` permission, a non-zero `wait` and an exclusive lock on one name. Every request with this
+    /// field revokes the holder that it finds, so do not repeat it when you continue a wait.
+    /// Default: false.
     #[prost(bool, tag = "14")]
     pub take_over: bool,
     /// Action to take if this request becomes part of a deadlock. Default: keep waiting.
@@ -211,8 +211,7 @@ pub struct Contended {
     /// happens when a service mesh or a gRPC retry policy resends an Acquire whose response was lost.
     /// Retry once with a higher `attempt` (at least 2), which takes over that lease.
     ///
-    /// Always false for a shared lock, for a request that was queued behind another waiter, and before
-    /// version 0.1.8.
+    /// Always false for a shared lock, and for a request that was queued behind another waiter.
     #[prost(bool, tag = "9")]
     pub held_by_same_request: bool,
 }
@@ -256,7 +255,6 @@ pub struct RenewRequest {
     /// ID. Stop writing before you request it.
     ///
     /// Fails with FAILED_PRECONDITION if the lock was acquired with LOCK_MODE_SHARED or `subtree`.
-    /// Version 0.1.0 proxies renew the lease without downgrading it.
     #[prost(bool, tag = "3")]
     pub downgrade: bool,
 }
@@ -356,8 +354,7 @@ pub struct RenewFailed {
     /// Suggested delay before retrying. Absent if the error has no such hint.
     #[prost(message, optional, tag = "3")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
-    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if the error has
-    /// none, and before version 0.1.5.
+    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if it has none.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -445,8 +442,7 @@ pub struct CallFailed {
     /// Name of the invalid request field, as in `google.rpc.BadRequest`. Empty for other errors.
     #[prost(string, tag = "4")]
     pub field: ::prost::alloc::string::String,
-    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if the error has
-    /// none, and before version 0.1.5.
+    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if it has none.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -489,7 +485,7 @@ pub struct StillHeld {
     /// Name of the lock.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
-    /// Whether the lease is shared. Absent in the responses of proxies before 0.1.3.
+    /// Whether the lease is shared. Always set.
     #[prost(bool, optional, tag = "6")]
     pub shared: ::core::option::Option<bool>,
     /// The fencing token, or the reason why there is none.
@@ -709,19 +705,17 @@ pub struct ListRequest {
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
     /// Owner label to filter by (exact match, with or without a drop-in's token hash). A shared lock
-    /// matches if any holder does, and its entry then describes that holder. Older proxies ignore this
-    /// filter. Default: any owner.
+    /// matches if any holder does, and its entry then describes that holder. Default: any owner.
     #[prost(string, tag = "4")]
     pub owner: ::prost::alloc::string::String,
     /// Host to filter by, ignoring ASCII case: `web-3` matches the owner labels `app@web-3:4711`,
-    /// `app@web-3` and `web-3`. Shared locks match as for `owner`. Older proxies ignore this filter.
-    /// Default: any host.
+    /// `app@web-3` and `web-3`. Shared locks match as for `owner`. Default: any host.
     #[prost(string, tag = "5")]
     pub host: ::prost::alloc::string::String,
     /// Whether the locks may be returned in any order and more than once. The cost of reading all
     /// pages is then linear in the number of keys. A lock that is held from the first page to the last
     /// is listed at least once. A page can exceed `page_size` by a few hundred locks. Use the same
-    /// value for every page. Older proxies ignore this field. Default: false.
+    /// value for every page. Default: false.
     #[prost(bool, tag = "6")]
     pub unordered: bool,
 }
@@ -1061,7 +1055,7 @@ pub struct SessionOpened {
     /// leases.
     #[prost(bool, tag = "4")]
     pub more: bool,
-    /// Whether this proxy honors `AcquireRequest.waited`. Older proxies ignore that field.
+    /// Whether this proxy honors `AcquireRequest.waited`. Always true.
     #[prost(bool, tag = "5")]
     pub keeps_place: bool,
 }
@@ -1181,8 +1175,7 @@ pub struct SessionFailed {
     /// Suggested delay before retrying. Absent if a retry cannot succeed.
     #[prost(message, optional, tag = "4")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
-    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if the error has
-    /// none, and before version 0.1.5.
+    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if it has none.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -1199,14 +1192,12 @@ pub enum LockMode {
     Exclusive = 1,
     /// Shared (read) lock: any number of shared holders, and no exclusive holder. An exclusive request
     /// that has waited longer takes priority. There is no upgrade: a shared holder must release before
-    /// it requests the exclusive lock, or it waits for itself. Version 0.1.0 proxies reject this mode.
+    /// it requests the exclusive lock, or it waits for itself.
     Shared = 2,
     /// Exclusive lock on all names in the request. Use this mode instead of LOCK_MODE_EXCLUSIVE with
-    /// `more_names` or `subtree`: version 0.1.0 proxies would silently ignore those fields, but they
-    /// reject this mode.
+    /// `more_names` or `subtree`.
     All = 3,
-    /// Exclusive lock on one name, with the long hold in `hold_for`. Proxies that would silently ignore
-    /// that field reject this mode.
+    /// Exclusive lock on one name, with the long hold in `hold_for`.
     Hold = 4,
 }
 impl LockMode {
@@ -2419,7 +2410,7 @@ pub mod batch_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Runs several lease operations in one call. Version 0.1.1 and earlier proxies return UNIMPLEMENTED.
+    /// Runs several lease operations in one call.
     #[derive(Debug, Clone)]
     pub struct BatchServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2559,7 +2550,7 @@ pub mod batch_service_server {
             tonic::Status,
         >;
     }
-    /// Runs several lease operations in one call. Version 0.1.1 and earlier proxies return UNIMPLEMENTED.
+    /// Runs several lease operations in one call.
     #[derive(Debug)]
     pub struct BatchServiceServer<T> {
         inner: Arc<T>,
@@ -3224,7 +3215,7 @@ pub struct WhoAmIResponse {
     #[prost(string, repeated, tag = "6")]
     pub force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Longest `hold_for` that this proxy accepts from the caller. Zero if long holds are disabled.
-    /// Unset if the caller was not authenticated, or if the proxy is older than 0.1.5.
+    /// Unset if the caller was not authenticated.
     #[prost(message, optional, tag = "7")]
     pub max_hold: ::core::option::Option<::prost_types::Duration>,
 }
@@ -3255,7 +3246,7 @@ pub struct RevokeRequest {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RevokeResponse {
     /// Further holders of a shared lock that the call has revoked. `outcome` describes the lease that
-    /// expires last. Empty before version 0.1.5.
+    /// expires last.
     #[prost(message, repeated, tag = "4")]
     pub others: ::prost::alloc::vec::Vec<RevokedHolder>,
     /// Exactly one field is set.
@@ -3534,8 +3525,7 @@ pub struct OverviewRequest {
     /// Owner to filter by, in the form of `OwnerShare.owner`. Default: all owners.
     #[prost(string, tag = "2")]
     pub owner: ::prost::alloc::string::String,
-    /// Host to filter by, as in `ListRequest.host`. Older proxies ignore this filter, and leave
-    /// `OverviewResponse.proxy` empty. Default: all hosts.
+    /// Host to filter by, as in `ListRequest.host`. Default: all hosts.
     #[prost(string, tag = "3")]
     pub host: ::prost::alloc::string::String,
 }
@@ -3595,7 +3585,7 @@ pub struct OverviewResponse {
     /// Hostname and port of this proxy.
     #[prost(string, tag = "15")]
     pub proxy: ::prost::alloc::string::String,
-    /// Version of this proxy, such as `0.1.2`.
+    /// Version of this proxy, such as `0.2.0`.
     #[prost(string, tag = "16")]
     pub version: ::prost::alloc::string::String,
     /// Sorted addresses of the default group's lock nodes, which identify the cluster. Empty if the
@@ -3610,7 +3600,7 @@ pub struct OverviewResponse {
     #[prost(message, repeated, tag = "19")]
     pub oldest_holds: ::prost::alloc::vec::Vec<HeldLock>,
     /// Causes of `not_ready` and `groups_not_ready`. Programs should use these, because the wording of
-    /// the reasons can change. Always empty before version 0.1.9.
+    /// the reasons can change.
     #[prost(message, repeated, tag = "20")]
     pub outages: ::prost::alloc::vec::Vec<Outage>,
 }
@@ -4039,7 +4029,7 @@ impl NodeState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeCause {
-    /// The server is up, or the proxy is older than 0.1.9.
+    /// The server is up.
     Unspecified = 0,
     /// No other value applies. `reason` describes the cause.
     Other = 1,
