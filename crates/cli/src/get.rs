@@ -78,15 +78,7 @@ fn print_semaphore(
 ) -> Result<ExitCode, CliError> {
     let fields = semaphore_json(&args.name, slots, &response);
     let waiters = response.total_waiters.max(response.waiters);
-    let GetResponse { state, holders, line: queue, votes, .. } = response;
-
-    // Only an older proxy that ignored `slots` returns per-node votes here.
-    if !votes.is_empty() {
-        let text =
-            "this proxy version does not support semaphores; use a newer proxy or omit --slots"
-                .to_owned();
-        return Err(CliError::new(ExitCode::UNAVAILABLE, text));
-    }
+    let GetResponse { state, holders, line: queue, .. } = response;
 
     let outcome = outcome_name(state.as_ref());
     args.client.try_print(fields, || {
@@ -123,17 +115,8 @@ fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Ve
     let head = format!("held: {name} by {owner} for another {left}");
     let mut lines = vec![wrapped(&head, 0)];
 
-    let mut identifiers = Vec::new();
-    if let Some(token) = holder.fencing_token {
-        identifiers.push(format!("token {token}"));
-    }
-    // Older proxies do not return a lease ID.
-    if !holder.lease.is_empty() {
-        identifiers.push(format!("lease {}", holder.lease));
-    }
-    if !identifiers.is_empty() {
-        lines.push(below(&identifiers.join(", ")));
-    }
+    let token = holder.fencing_token.map(|token| format!("token {token}, ")).unwrap_or_default();
+    lines.push(below(&format!("{token}lease {}", holder.lease)));
 
     if holder.revoked {
         lines.push(below(&format!("revoked: {REVOKED_NOTICE}")));
@@ -145,10 +128,7 @@ fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Ve
             format!(", set by {}", text::visible(&holder.identity))
         };
         lines.push(below(&format!("hold: unavailable until {}{by}", end_time(left))));
-        // Older proxies do not report whether the lease was released.
-        if holder.hold_ends_in.is_some() {
-            lines.push(below(lease_state(holder)));
-        }
+        lines.push(below(lease_state(holder)));
     }
 
     lines.extend(lease_metadata_lines(2, holder));
@@ -332,25 +312,8 @@ fn vote_text(vote: &NodeVote) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
     use crate::test_support::{assert_json, ms};
-
-    #[derive(Parser)]
-    struct TestCli {
-        #[command(flatten)]
-        get: GetArgs,
-    }
-
-    #[test]
-    fn proxy_without_semaphore_support_is_an_error() {
-        let args = TestCli::try_parse_from(["get", "--slots", "4", "pool"]).unwrap().get;
-        let answer = GetResponse { votes: vec![NodeVote::default()], ..GetResponse::default() };
-        let error = print_semaphore(&args, 4, answer).unwrap_err();
-        assert_eq!(error.code, ExitCode::UNAVAILABLE);
-        assert!(error.text.contains("--slots"));
-    }
 
     #[test]
     fn holder_json_is_stable() {

@@ -22,7 +22,7 @@ use crate::settings::{SetNodesArgs, set_nodes};
 use crate::wall_time::wall_clock;
 use redlockd_format::counts::count;
 use redlockd_format::duration::{format_proto_duration, format_proto_offset, from_proto};
-use redlockd_format::health::{loss_history, state_name, summarize_nodes, word};
+use redlockd_format::health::{loss_history, state_json_name, state_name, summarize_nodes};
 use redlockd_format::{node_problems, settings};
 
 /// Arguments of `redlockd nodes`.
@@ -102,12 +102,12 @@ const TABLE: Table = Table::wrapping(&[
 /// Formats whether locks are granted, followed by the servers' problems and the next step.
 fn summary_text(response: &ListNodesResponse) -> String {
     let summary = summarize_nodes(response);
-    let mut lines = vec![wrapped(&summary.sentence, 0)];
-    lines.extend(summary.wrong.iter().map(|problem| list_item(problem)));
+    let mut lines = vec![wrapped(&summary.headline, 0)];
+    lines.extend(summary.problems.iter().map(|problem| list_item(problem)));
 
     lines.extend(node_problems::standbys(response).iter().map(|standby| list_item(standby)));
 
-    lines.extend(summary.step.map(|step| wrapped(&format!("Next step: {step}"), 0)));
+    lines.extend(summary.next_step.map(|step| wrapped(&format!("Next step: {step}"), 0)));
     lines.join("\n")
 }
 
@@ -170,7 +170,7 @@ fn node_json(node: &NodeStatus) -> JsonObject {
     let json = JsonObject::new()
         .text("node", &node.node)
         .text("role", role(node))
-        .text("state", word(node.state()))
+        .text("state", state_json_name(node.state()))
         .text("detail", &node.detail)
         .text("version", &node.version)
         .text("run_id", &node.run_id)

@@ -11,7 +11,7 @@ use super::headline::{headline, readiness_of};
 use super::next_step::next_step;
 use super::node_problems::{LOSS_WARNING_PERIOD, Problem, is_unhealthy, urgency};
 #[doc(inline)]
-pub use super::node_problems::{state_name, word};
+pub use super::node_problems::{state_json_name, state_name};
 use super::outages::Outages;
 
 /// Overall health of the cluster as one proxy sees it.
@@ -30,13 +30,13 @@ pub enum HealthLevel {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthSummary {
     /// Overall health level.
-    pub mood: HealthLevel,
+    pub level: HealthLevel,
     /// One-line statement of whether locks can be granted and, if not, leases can be renewed.
-    pub sentence: String,
+    pub headline: String,
     /// One description per problem, which lists its servers. The most urgent comes first.
-    pub wrong: Vec<String>,
+    pub problems: Vec<String>,
     /// Suggested first troubleshooting step, or `None` if there is nothing to fix.
-    pub step: Option<String>,
+    pub next_step: Option<String>,
 }
 
 /// Summarises whether the cluster can grant locks and which servers need attention. `nodes` is
@@ -46,7 +46,7 @@ pub fn summarize_health(
     nodes: Option<&ListNodesResponse>,
 ) -> HealthSummary {
     let mut summary = summarize(overview, nodes);
-    if summary.mood == HealthLevel::Good {
+    if summary.level == HealthLevel::Good {
         return summary;
     }
 
@@ -54,12 +54,12 @@ pub fn summarize_health(
         // A listed node that has no address in this proxy's configuration appears in no other way.
         Some(nodes) if !nodes.nodes.iter().any(is_unhealthy) => {
             let settings = nodes.groups.iter().flat_map(|group| &group.settings);
-            summary.wrong.extend(settings.flat_map(|settings| settings.differences.clone()));
+            summary.problems.extend(settings.flat_map(|settings| settings.differences.clone()));
         }
         Some(_) => {}
         None => {
             let step = "Run `redlockd nodes` to see the state of each node.";
-            summary.step.get_or_insert_with(|| step.to_owned());
+            summary.next_step.get_or_insert_with(|| step.to_owned());
         }
     }
     summary
@@ -80,17 +80,17 @@ fn summarize(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> 
         HealthLevel::Fair
     };
 
-    let mut wrong = match Outages::of(overview) {
+    let mut problems = match Outages::of(overview) {
         Some(outages) => Vec::from_iter(outages.configuration_problems()),
         None => [&overview.not_ready[..], &overview.groups_not_ready].concat(),
     };
-    wrong.extend(nodes.into_iter().flat_map(Problem::all).map(|problem| problem.to_string()));
+    problems.extend(nodes.into_iter().flat_map(Problem::all).map(|problem| problem.to_string()));
 
     let mut summary = HealthSummary {
-        mood: level,
-        sentence: headline(overview, nodes),
-        wrong,
-        step: next_step(overview, nodes),
+        level,
+        headline: headline(overview, nodes),
+        problems,
+        next_step: next_step(overview, nodes),
     };
     if let Some(nodes) = nodes {
         summary.add_recent_losses(&nodes.nodes);
@@ -108,9 +108,9 @@ impl HealthSummary {
         let Some((_, first)) = losses.first() else { return };
 
         // In an outage, the next step must be about the outage.
-        if self.mood != HealthLevel::Bad {
-            self.mood = HealthLevel::Fair;
-            self.step.get_or_insert_with(|| first.advice.to_owned());
+        if self.level != HealthLevel::Bad {
+            self.level = HealthLevel::Fair;
+            self.next_step.get_or_insert_with(|| first.advice.to_owned());
         }
 
         for positions in positions_by_key(losses.iter().map(|(_, loss)| loss.event)) {
@@ -118,7 +118,7 @@ impl HealthSummary {
             let nodes = list_once(shared.clone().map(|(node, _)| *node));
             let age = format_range(shared.map(|(_, loss)| loss.age)).unwrap_or_default();
             let event = losses[positions[0]].1.event;
-            self.wrong.push(format!("{nodes} {event} {age} ago, and may have lost locks"));
+            self.problems.push(format!("{nodes} {event} {age} ago, and may have lost locks"));
         }
     }
 }

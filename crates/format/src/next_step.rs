@@ -26,7 +26,7 @@ pub(crate) fn next_step(
     };
 
     let Some(Outages { first: outage, .. }) = Outages::of(overview) else {
-        // If a quorum votes at an older proxy that is not ready, no lock node is to blame.
+        // If a quorum votes during an outage of an unknown cause, no lock node is to blame.
         let has_quorum = !overview.not_ready.is_empty() && overview.voting >= overview.quorum;
         return repair_first(&|server| !has_quorum || server.role() == NodeRole::Fence);
     };
@@ -189,17 +189,12 @@ fn quarantine_step(problem: &Problem<'_>) -> Option<String> {
         return Some(stop_evictions(&format!("the evictions on {noun} {names}"), &first.group));
     }
 
-    match first.cause() {
-        NodeCause::OldServer => {
-            return Some(format!(
-                "If the old server of {names} is stopped, run `redlockd nodes confirm-stopped{} \
-                 {names}`.",
-                group_flag(&first.group)
-            ));
-        }
-        // Only an older proxy's text shows whether the cluster needs a bootstrap instead.
-        NodeCause::Unspecified if !first.recovering => return None,
-        _ => {}
+    if first.cause() == NodeCause::OldServer {
+        return Some(format!(
+            "If the old server of {names} is stopped, run `redlockd nodes confirm-stopped{} \
+             {names}`.",
+            group_flag(&first.group)
+        ));
     }
 
     let within = match nodes.iter().filter_map(|node| from_proto(node.quarantine_left)).max() {

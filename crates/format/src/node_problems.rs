@@ -25,7 +25,7 @@ impl<'a> Problem<'a> {
     fn group(servers: impl Iterator<Item = &'a NodeStatus>) -> Vec<Self> {
         let servers = Vec::from_iter(servers);
         let keys =
-            servers.iter().map(|it| (&it.group, it.role, state_name(it), it.cause, reason(it)));
+            servers.iter().map(|it| (&it.group, it.role, state_name(it), it.cause, &it.reason));
 
         let servers_at = |positions: Vec<usize>| positions.iter().map(|at| servers[*at]).collect();
         positions_by_key(keys).into_iter().map(servers_at).map(Self).collect()
@@ -48,10 +48,6 @@ impl fmt::Display for Problem<'_> {
             f.write_str("The counter server ")?;
         }
 
-        // An older proxy's text may start with the state, so it cannot continue a sentence.
-        if first.reason.is_empty() && !first.detail.is_empty() {
-            return write!(f, "{} ({}): {}", self.addresses(), state_name(first), first.detail);
-        }
         let verb = if self.0.len() == 1 { "is" } else { "are" };
         write!(f, "{} {verb} {}", self.addresses(), condition(&self.0))
     }
@@ -67,7 +63,7 @@ pub fn standbys(nodes: &ListNodesResponse) -> Vec<String> {
 ///
 /// `servers` must not be empty.
 pub fn condition(servers: &[&NodeStatus]) -> String {
-    match reason(servers[0]) {
+    match &*servers[0].reason {
         "" => timed_state(servers),
         reason => format!("{}: {reason}", timed_state(servers)),
     }
@@ -85,10 +81,6 @@ pub fn timed_state(servers: &[&NodeStatus]) -> String {
         Some(left) => format!("{state} for another {left}"),
         None => state.to_owned(),
     }
-}
-
-fn reason(server: &NodeStatus) -> &str {
-    if server.reason.is_empty() { &server.detail } else { &server.reason }
 }
 
 pub(crate) fn is_unhealthy(node: &NodeStatus) -> bool {
@@ -114,12 +106,12 @@ pub fn state_name(node: &NodeStatus) -> &'static str {
     match node.state() {
         _ if node.standby => "standby",
         _ if node.recovering => "recovering",
-        state => word(state),
+        state => state_json_name(state),
     }
 }
 
 /// Returns the lowercase name of a node state, as used in JSON output.
-pub fn word(state: NodeState) -> &'static str {
+pub fn state_json_name(state: NodeState) -> &'static str {
     match state {
         NodeState::Up => "up",
         NodeState::Silent => "silent",

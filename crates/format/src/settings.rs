@@ -57,12 +57,10 @@ fn progress(change: &PendingChange) -> String {
 
 /// Returns one line for each stored setting, and one for each difference from the configuration.
 pub fn lines(settings: &StoredSettings) -> Vec<String> {
-    let mut lines = vec![node_list(settings), max_ttl(settings)];
+    let policy = format!("on_data_loss in effect: {}", settings.on_data_loss);
+    let mut lines = vec![node_list(settings), max_ttl(settings), policy];
 
-    // Older proxies report neither value.
-    if !settings.on_data_loss.is_empty() {
-        lines.push(format!("on_data_loss in effect: {}", settings.on_data_loss));
-    }
+    // A cluster that has not been bootstrapped has no ID.
     if !settings.cluster_id.is_empty() {
         lines.push(format!("cluster ID: {}", settings.cluster_id));
     }

@@ -87,12 +87,12 @@ impl Dashboard {
     /// Appends the health summary, the proxy's identity, the problems and the next step.
     fn add_health(&mut self, overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) {
         let health = summarize_health(overview, nodes);
-        let style = match health.mood {
+        let style = match health.level {
             HealthLevel::Good => LineStyle::Good,
             HealthLevel::Fair => LineStyle::Fair,
             HealthLevel::Bad => LineStyle::Bad,
         };
-        self.wrapped(style, &health.sentence);
+        self.wrapped(style, &health.headline);
 
         let OverviewResponse { proxy, version, cluster, node_list, .. } = overview;
         // Older proxies do not identify themselves.
@@ -106,10 +106,10 @@ impl Dashboard {
             self.wrapped(LineStyle::Head, &format!("Proxy {proxy}{cluster}, version {version}"));
         }
 
-        for problem in &health.wrong {
+        for problem in &health.problems {
             self.wrapped(LineStyle::Plain, problem);
         }
-        if let Some(step) = &health.step {
+        if let Some(step) = &health.next_step {
             self.wrapped(LineStyle::Plain, &format!("Next step: {step}"));
         }
     }

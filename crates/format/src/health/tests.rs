@@ -80,24 +80,24 @@ fn summary(outages: Vec<Outage>, nodes: Vec<NodeStatus>) -> HealthSummary {
 }
 
 fn step(nodes: Vec<NodeStatus>) -> String {
-    summary(Vec::new(), nodes).step.unwrap()
+    summary(Vec::new(), nodes).next_step.unwrap()
 }
 
 #[test]
 fn a_healthy_cluster_has_no_next_step() {
     let good = summary(Vec::new(), Vec::new());
-    assert_eq!(good.sentence, "Locks are granted. 3 of 3 nodes can vote (quorum: 2).");
-    assert_eq!((good.mood, good.step), (HealthLevel::Good, None));
+    assert_eq!(good.headline, "Locks are granted. 3 of 3 nodes can vote (quorum: 2).");
+    assert_eq!((good.level, good.next_step), (HealthLevel::Good, None));
 }
 
 #[test]
 fn every_outage_has_a_short_headline_and_a_step_even_without_the_nodes() {
     for cause in (1..).map_while(|number| OutageCause::try_from(number).ok()) {
         let overview = readiness_of(&list(&["default"], vec![quarantine(cause)], Vec::new()));
-        let HealthSummary { mood, sentence, step, .. } = summarize_health(&overview, None);
+        let HealthSummary { level, headline, next_step, .. } = summarize_health(&overview, None);
 
-        assert!(sentence.split(' ').count() <= 20 && !sentence.contains('`'), "{sentence}");
-        assert!(mood == HealthLevel::Bad && step.is_some(), "{cause:?}");
+        assert!(headline.split(' ').count() <= 20 && !headline.contains('`'), "{headline}");
+        assert!(level == HealthLevel::Bad && next_step.is_some(), "{cause:?}");
     }
 }
 
@@ -108,16 +108,16 @@ fn a_quarantine_is_one_problem_with_one_step() {
     let summary = summary(vec![quarantine(OutageCause::DataLoss)], nodes.into());
 
     assert_eq!(
-        summary.sentence,
+        summary.headline,
         "No locks are granted for another 3m50s: all 3 nodes may have lost locks. This proxy \
          cannot renew leases."
     );
     assert_eq!(
-        summary.wrong,
+        summary.problems,
         ["r1:6379, r2:6379, r3:6379 are quarantined for another 3m48s to 3m50s: why"]
     );
     assert_eq!(
-        summary.step.unwrap(),
+        summary.next_step.unwrap(),
         "Wait, or run `redlockd nodes end-quarantine` if no holder of a lost lock is still \
          working."
     );
@@ -128,7 +128,7 @@ fn a_bootstrap_is_advised_after_the_repair_of_any_server() {
     let step = |third| {
         let new = |number| quarantined(number, NodeCause::NotBootstrapped, 230);
         let outages = vec![quarantine(OutageCause::NotBootstrapped)];
-        summary(outages, vec![new(1), new(2), third]).step.unwrap()
+        summary(outages, vec![new(1), new(2), third]).next_step.unwrap()
     };
 
     let all_new = step(quarantined(3, NodeCause::NotBootstrapped, 230));
@@ -140,15 +140,15 @@ fn a_bootstrap_is_advised_after_the_repair_of_any_server() {
 #[test]
 fn no_end_is_promised_if_waiting_does_not_help() {
     let evicting = summary(vec![quarantine(OutageCause::Evictions)], Vec::new());
-    assert!(!evicting.sentence.contains("3m50s"), "{}", evicting.sentence);
-    assert!(evicting.step.unwrap().contains("noeviction"));
+    assert!(!evicting.headline.contains("3m50s"), "{}", evicting.headline);
+    assert!(evicting.next_step.unwrap().contains("noeviction"));
 
     let outages =
         vec![quarantine(OutageCause::DataLoss), outage(OutageCause::CounterUnreachable, 0)];
     let both = summary(outages, vec![down(1), counter_server(down(9))]);
-    assert!(both.sentence.starts_with("No locks are granted: the counter server is unreachable."));
-    assert_eq!(both.wrong[1], "The counter server r9:6379 is down: why");
-    assert!(both.step.unwrap().starts_with("Restart the counter server at r9:6379"));
+    assert!(both.headline.starts_with("No locks are granted: the counter server is unreachable."));
+    assert_eq!(both.problems[1], "The counter server r9:6379 is down: why");
+    assert!(both.next_step.unwrap().starts_with("Restart the counter server at r9:6379"));
 }
 
 #[test]
@@ -157,14 +157,14 @@ fn a_failed_node_does_not_distract_from_the_cause_of_the_outage() {
     let outages = vec![Outage { can_renew: true, ..outage(OutageCause::OutOfMemory, 0) }];
     let memory = summary(outages, [&[down(1)], &full[..]].concat());
     assert_eq!(
-        memory.sentence,
+        memory.headline,
         "No locks are granted: Redis is out of memory. Held leases can still be renewed."
     );
-    assert!(memory.step.unwrap().starts_with("Raise `maxmemory`"));
+    assert!(memory.next_step.unwrap().starts_with("Raise `maxmemory`"));
 
     let conflict = summary(vec![outage(OutageCause::CounterConflict, 2)], vec![down(1)]);
-    assert_eq!(conflict.wrong, ["a `reason`", "r1:6379 is down: why"]);
-    assert!(conflict.step.unwrap().contains("fencing.url"));
+    assert_eq!(conflict.problems, ["a `reason`", "r1:6379 is down: why"]);
+    assert!(conflict.next_step.unwrap().contains("fencing.url"));
 }
 
 #[test]
@@ -174,41 +174,27 @@ fn a_failed_group_is_named_in_the_headline_and_in_commands() {
 
     let partial = summarize_nodes(&list(&groups, vec![in_eu.clone()], vec![down(1)]));
     assert_eq!(
-        partial.sentence,
+        partial.headline,
         "Locks are granted, except in the node group eu for another 3m50s: all 3 nodes may have \
          lost locks. This proxy cannot renew that group's leases."
     );
-    assert!(partial.step.unwrap().contains("end-quarantine --group eu`"));
+    assert!(partial.next_step.unwrap().contains("end-quarantine --group eu`"));
 
     let outages = vec![outage(OutageCause::CounterRejectsWrites, 3), in_eu];
     assert_eq!(
-        summarize_nodes(&list(&groups, outages, Vec::new())).sentence,
+        summarize_nodes(&list(&groups, outages, Vec::new())).headline,
         "No locks are granted: in default, the counter server rejects writes. This proxy cannot \
          renew leases in the node group eu."
     );
 }
 
 #[test]
-fn the_text_of_another_version_is_shown_unchanged() {
-    let old_node = NodeStatus {
-        detail: "quarantined for another 5m: run `redlockd bootstrap`".into(),
-        reason: String::new(),
-        ..quarantined(1, NodeCause::Unspecified, 300)
-    };
+fn the_text_of_an_unknown_cause_is_shown_unchanged() {
     let unknown_cause = Outage { cause: 999, ..outage(OutageCause::NoQuorum, 1) };
-    let newer = list(&["default"], vec![unknown_cause], vec![old_node.clone(), old_node]);
-    let older = ListNodesResponse { outages: Vec::new(), ..newer.clone() };
+    let summary = summary(vec![unknown_cause], Vec::new());
 
-    for summary in [older, newer].iter().map(summarize_nodes) {
-        assert_eq!((&*summary.sentence, summary.step), ("No locks are granted.", None));
-        assert_eq!(
-            summary.wrong,
-            [
-                "a `reason`",
-                "r1:6379 (quarantined): quarantined for another 5m: run `redlockd bootstrap`"
-            ]
-        );
-    }
+    assert_eq!((&*summary.headline, summary.next_step), ("No locks are granted.", None));
+    assert_eq!(summary.problems, ["a `reason`"]);
 }
 
 #[test]
@@ -219,7 +205,7 @@ fn slow_servers_are_reported_only_if_a_grant_needs_them() {
             ..node(1, NodeState::Up, NodeCause::Unspecified)
         };
         let counter = counter_server(server(counter));
-        summary(Vec::new(), vec![server(first), server(second), server(third), counter]).sentence
+        summary(Vec::new(), vec![server(first), server(second), server(third), counter]).headline
     };
 
     assert!(!sentence([900, 1, 1, 1]).contains("slowly"));
@@ -229,7 +215,7 @@ fn slow_servers_are_reported_only_if_a_grant_needs_them() {
 
 #[test]
 fn a_possible_loss_lowers_the_health_level_for_ten_minutes() {
-    let level = |node| summary(Vec::new(), vec![node]).mood;
+    let level = |node| summary(Vec::new(), vec![node]).level;
     for (age, expected) in [(599, HealthLevel::Fair), (600, HealthLevel::Good)] {
         let up = node(1, NodeState::Up, NodeCause::Unspecified);
         assert_eq!(level(NodeStatus { evicted_ago: seconds(age), ..up.clone() }), expected);
@@ -244,7 +230,7 @@ fn losses_of_different_ages_are_one_problem() {
         ..node(number, NodeState::Up, NodeCause::Unspecified)
     };
     assert_eq!(
-        summary(Vec::new(), vec![evicted(1, 50), evicted(2, 30)]).wrong,
+        summary(Vec::new(), vec![evicted(1, 50), evicted(2, 30)]).problems,
         ["r1:6379, r2:6379 evicted keys 30s to 50s ago, and may have lost locks"]
     );
 }
@@ -287,7 +273,7 @@ fn a_down_server_outside_the_node_list_suggests_a_mistyped_address() {
 
         let nodes = listed.iter().map(ToString::to_string).collect();
         list.groups[0].settings = Some(StoredSettings { nodes, ..StoredSettings::default() });
-        summarize_nodes(&list).step.unwrap()
+        summarize_nodes(&list).next_step.unwrap()
     };
 
     let mistyped = step(&["a", "b", "d"]);

@@ -37,11 +37,11 @@ pub(super) fn render(
     page: &mut HtmlBuilder,
     &DashboardData { health, overview, waits, ref slow_queues, nodes }: &DashboardData<'_>,
 ) {
-    let class = format!("verdict {}", super::css_class(health.mood));
+    let class = format!("verdict {}", super::css_class(health.level));
     page.tag("section", &[("class", &class)], |section| health_summary(section, health));
 
     // The table of nodes comes first only while it explains a problem.
-    let has_failing_node = !health.wrong.is_empty();
+    let has_failing_node = !health.problems.is_empty();
     if has_failing_node && let Some(nodes) = nodes {
         node_table(page, nodes);
     }
@@ -60,17 +60,17 @@ pub(super) fn render(
 }
 
 fn health_summary(section: &mut HtmlBuilder, health: &HealthSummary) {
-    section.leaf("h1", &[], &health.sentence);
+    section.leaf("h1", &[], &health.headline);
 
-    if !health.wrong.is_empty() {
+    if !health.problems.is_empty() {
         section.tag("ul", &[], |list| {
-            for problem in &health.wrong {
+            for problem in &health.problems {
                 list.tag("li", &[], |item| text_with_code(item, problem));
             }
         });
     }
 
-    if let Some(step) = &health.step {
+    if let Some(step) = &health.next_step {
         section.tag("p", &[], |line| {
             line.leaf("strong", &[], "Next step: ");
             text_with_code(line, step);
