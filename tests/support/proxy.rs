@@ -189,14 +189,12 @@ impl Proxy {
         text
     }
 
-    /// Returns the value of a metric series, or 0 if it is absent. `series` is the name and labels
-    /// exactly as `/metrics` prints them.
+    /// Returns the value of a metric series, and panics if it is absent. `series` is the name and
+    /// labels exactly as `/metrics` prints them.
     pub async fn metric(&self, series: &str) -> f64 {
         let text = self.scrape().await;
-        let line = text
-            .lines()
-            .find(|line| line.strip_prefix(series).is_some_and(|rest| rest.starts_with(' ')));
-        line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap_or_default()
+        let value = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        value.unwrap_or_else(|| panic!("/metrics has no series {series}")).parse().unwrap()
     }
 
     /// Waits until the proxy has no running tasks, in-flight requests or pending node operations.
@@ -211,7 +209,8 @@ impl Proxy {
         .await;
     }
 
-    /// Returns the sum of all series of metric `name` whose line contains `label`.
+    /// Returns the sum of all series of metric `name` whose line contains `label`. Panics if there
+    /// is none.
     pub async fn metric_sum(&self, name: &str, label: &str) -> f64 {
         let text = self.scrape().await;
         let series = text.lines().filter(|line| {
@@ -219,8 +218,9 @@ impl Proxy {
         });
         series
             .filter(|line| line.contains(label))
-            .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
-            .sum()
+            .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
+            .reduce(|sum, value| sum + value)
+            .unwrap_or_else(|| panic!("/metrics has no series of {name} with {label:?}"))
     }
 
     /// Returns the proxy's status for the node at `index`.

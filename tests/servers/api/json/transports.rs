@@ -108,12 +108,12 @@ async fn every_unary_rpc_is_served_and_streaming_rpcs_need_another_content_type(
             response.status == 200 || response.body["code"] == "invalid_argument",
             "{name}: {response:?}"
         );
-        let counted = if matches!(service, "LockService" | "OperatorService") { 1.0 } else { 0.0 };
-        assert_eq!(
-            deployment.proxy.metric_sum("redlock_requests_total", &format!("rpc=\"{name}\"")).await,
-            counted,
-            "{name}"
-        );
+        let (proxy, label) = (&deployment.proxy, format!("rpc=\"{name}\""));
+        if matches!(service, "LockService" | "OperatorService") {
+            assert_eq!(proxy.metric_sum("redlock_requests_total", &label).await, 1.0, "{name}");
+        } else {
+            assert!(!proxy.scrape().await.contains(&label), "{name} has a series");
+        }
         served += 1;
     }
 
