@@ -133,12 +133,18 @@ impl ScenarioFixture {
     }
 
     /// Asserts repeatedly, for the duration `time`, that lease `id` is valid and the rival is still
-    /// waiting.
-    pub async fn assert_held_for(&mut self, id: u64, rival: &RivalWaiter, time: Duration) {
+    /// waiting. The lease's validity must not exceed its `ttl`.
+    pub async fn assert_held_for(
+        &mut self,
+        id: u64,
+        ttl: Duration,
+        rival: &RivalWaiter,
+        time: Duration,
+    ) {
         let started = Instant::now();
         while started.elapsed() < time {
             let valid_for = self.driver.valid_for(id).await;
-            assert!(valid_for > 0 && valid_for <= TTL_MS, "{valid_for}");
+            assert!(valid_for > 0 && Duration::from_millis(valid_for) <= ttl, "{valid_for}");
             rival.assert_still_waiting();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -44,11 +44,12 @@ pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
     }
 
     let mut other = servers.second.client().await;
-    let token = fixture.driver.lock(1, "a", json!({"ttl": TTL_MS})).await;
+    // The failover needs a new connection, which takes a JVM long on a busy machine.
+    let token = fixture.driver.lock(1, "a", json!({"ttl": 2 * TTL_MS})).await;
     let rival = fixture.rival("a").await;
 
     gates.iter().for_each(FaultGate::refuse);
-    fixture.assert_held_for(1, &rival, 2 * TTL).await;
+    fixture.assert_held_for(1, 2 * TTL, &rival, 4 * TTL).await;
     fixture.driver.lock(3, "new", json!({})).await;
     release(&mut other, &busy.lock_id).await;
     fixture.driver.expect_event(2, "held").await;
@@ -145,7 +146,7 @@ async fn works_behind(kind: BalancerKind, program: Program) {
 
     let token = fixture.driver.lock(2, "a", json!({"ttl": TTL_MS, "wait": LONG_MS})).await;
     let rival = fixture.rival("a").await;
-    fixture.assert_held_for(2, &rival, TTL).await;
+    fixture.assert_held_for(2, TTL, &rival, TTL).await;
     fixture.driver.release(2, "released").await;
     rival.assert_acquires(&fixture.servers.second, token).await;
 

@@ -21,7 +21,7 @@ pub async fn held_for_five_ttls(program: Program) {
     let token = fixture.driver.lock(1, "a", json!({"ttl": TTL_MS, "owner": "ann"})).await;
     let rival = fixture.rival("a").await;
 
-    fixture.assert_held_for(1, &rival, 5 * TTL).await;
+    fixture.assert_held_for(1, TTL, &rival, 5 * TTL).await;
     assert_eq!(fixture.holder("a").await, Some(("ann".to_owned(), token)));
     fixture.release_and_finish(1, token, rival).await;
 }
@@ -34,7 +34,7 @@ pub async fn lease_survives_a_drained_proxy(program: Program) {
     let rival = fixture.rival("a").await;
 
     fixture.servers.first.process.signal(Signal::SIGTERM);
-    fixture.assert_held_for(1, &rival, 2 * TTL).await;
+    fixture.assert_held_for(1, TTL, &rival, 2 * TTL).await;
     assert_eq!(fixture.servers.first.process.wait_for_exit().await.code(), Some(0));
     fixture.release_and_finish(1, token, rival).await;
 }
@@ -91,7 +91,7 @@ pub async fn lease_is_renewed_while_the_program_blocks(program: Program) {
     let block = json!({"do": "block", "id": 2, "for": 3 * TTL_MS});
     fixture.driver.send_and_expect(block, "done").await;
 
-    fixture.assert_held_for(1, &rival, Duration::ZERO).await;
+    fixture.assert_held_for(1, TTL, &rival, Duration::ZERO).await;
     fixture.release_and_finish(1, token, rival).await;
 }
 
