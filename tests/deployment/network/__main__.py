@@ -10,9 +10,6 @@ from .faults import FAULTS, Fault
 from .trial import Trial
 from .ways import Programs
 
-#: A trial whose control took longer, in seconds, ran on a machine too busy for the default timeouts.
-MAX_CONTROL_TIME = 0.4
-
 
 def run_faults(programs: Programs, faults: list[Fault]) -> list[Trial]:
     """Returns the failed trials, and prints their logs."""
@@ -47,8 +44,8 @@ def check(sandbox: Sandbox) -> None:
         os.nice(-10)
     failed = run_faults(programs, faults)
 
-    if failed and all(trial.slowest_control > MAX_CONTROL_TIME for trial in failed):
-        step("the machine was too busy during every failed trial, so they run once more")
+    if failed and all(trial.may_repeat() for trial in failed):
+        step("every failed trial only missed time limits on a busy machine, so they run once more")
         failed = run_faults(programs, [trial.fault for trial in failed])
 
     if failed:

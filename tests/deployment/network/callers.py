@@ -9,7 +9,7 @@ from itertools import count
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
-from harness import CheckFailed, Host, execute, require, start_thread, wait_until
+from harness import CheckFailed, Host, execute, start_thread, wait_until
 
 #: The seconds to wait for the result of a call, beyond its `wait`.
 CALL_TIMEOUT = 45
@@ -20,6 +20,10 @@ Release = Callable[[], None]
 
 class Unavailable(Exception):
     """A call that has found no working proxy."""
+
+
+class SafetyViolation(CheckFailed):
+    """A lost lease, or a lock that nobody holds. A repeated trial could hide it."""
 
 
 class Caller(Protocol):
@@ -54,7 +58,8 @@ class Driver:
             raise CheckFailed(f"no result of `{command['do']}` for {name}") from None
         if event["is"] == "unavailable":
             raise Unavailable(event["detail"])
-        require(event["is"] == expected, f"{name} is {expected}, but got {event}")
+        if event["is"] != expected:
+            raise SafetyViolation(f"expected that {name} is {expected}, but got {event}")
 
     def _read_events(self) -> None:
         assert self._process.stdout
@@ -98,7 +103,8 @@ class Commands:
 
         def finish() -> None:
             job.communicate(timeout=CALL_TIMEOUT)
-            require(job.returncode == 0, f"`run` holds {name} to the end, but it exited with {job.returncode}")
+            if job.returncode != 0:
+                raise SafetyViolation(f"`run` did not hold {name} to the end, and exited with {job.returncode}")
 
         assert job.stdout
         if start_thread(job.stdout.readline).result(CALL_TIMEOUT):
@@ -126,5 +132,5 @@ class Commands:
         return result.stdout
 
     def _failure(self, subject: str, exit_code: int) -> Exception:
-        kind = Unavailable if exit_code in self._EXIT_NO_RESULT else CheckFailed
+        kind = Unavailable if exit_code in self._EXIT_NO_RESULT else SafetyViolation
         return kind(f"{subject} exited with {exit_code}")

@@ -10,7 +10,7 @@ from itertools import count
 
 from harness import CheckFailed, Sandbox, require, start_thread, wait_until
 
-from .callers import Commands, Release, Unavailable
+from .callers import Commands, Release, SafetyViolation, Unavailable
 from .deployment import Deployment
 from .faults import Fault, client_side, redis_side
 from .ways import Programs, Way, quiet_ways
@@ -29,6 +29,8 @@ STREAK = 12
 RECOVERY_TIMEOUT = 45
 #: The time from the start of the fault until the awaited locks are released. The waiters have moved by then.
 HANDOVER_DELAY = 6
+#: A trial whose control took longer ran on a machine too busy for the default timeouts.
+MAX_CONTROL_TIME = 0.4
 
 
 class Trial:
@@ -45,6 +47,7 @@ class Trial:
         #: Set once the failovers have ended, or the trial has.
         self.is_calm = threading.Event()
 
+        self._broke_safety_rule = False
         self._witness = self.deployment.proxies[1]
         self._numbers = count()
         self._leases: dict[str, list[Release]] = {}
@@ -64,6 +67,10 @@ class Trial:
                 host.close()
 
         return self.deployment.network.router.start_thread(run)
+
+    def may_repeat(self) -> bool:
+        """Returns whether the trial only missed time limits, on a machine that was too busy for them."""
+        return self.slowest_control > MAX_CONTROL_TIME and not self._broke_safety_rule
 
     def _prepare(self, programs: Programs) -> None:
         """Starts the servers and the callers, and gives each way its leases and its waiter."""
@@ -171,7 +178,7 @@ class Trial:
             self._waiters[way.name].result()
         self._release_leases(way)
         with self._recording(f"{way.name}, leftovers"):
-            wait_until(partial(self._require_no_locks, way), "all locks are free", 15, retry_on=(CheckFailed,))
+            self._require_no_locks(way)
         if way.name in self._watches:
             with self._recording(f"{way.name}, watch"):
                 self._require_watch_reacts(way)
@@ -210,10 +217,16 @@ class Trial:
         release()
         return True
 
-    def _require_no_locks(self, way: Way) -> bool:
-        locks = self._witness.call("List", prefix=f"{way.name}/").get("locks", [])
-        require(not locks, f"nobody holds {[lock['name'] for lock in locks]}")
-        return True
+    def _require_no_locks(self, way: Way) -> None:
+        def is_free() -> bool:
+            locks = self._witness.call("List", prefix=f"{way.name}/").get("locks", [])
+            require(not locks, f"nobody holds {[lock['name'] for lock in locks]}")
+            return True
+
+        try:
+            wait_until(is_free, "all locks are free", 15, retry_on=(CheckFailed,))
+        except CheckFailed as error:
+            raise SafetyViolation(error) from None
 
     def _require_watch_reacts(self, way: Way) -> None:
         def grant_and_check() -> bool:
@@ -229,4 +242,6 @@ class Trial:
         try:
             yield
         except Exception as error:
+            if isinstance(error, SafetyViolation):
+                self._broke_safety_rule = True
             self.problems.append(f"{subject}: {type(error).__name__}: {error}")
