@@ -1,4 +1,4 @@
--- Settings for `make lint-lua`. Redis embeds Lua 5.1, and adds these globals.
+-- Settings for `make lint-scripts`. Redis embeds Lua 5.1, and adds these globals.
 std = "lua51"
 read_globals = {"ARGV", "KEYS", "bit", "cjson", "cmsgpack", "redis", "struct"}
 codes = true

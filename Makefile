@@ -25,7 +25,7 @@ test:
 test-all: test-tools test-alerts test-rust test-generated test-clients test-sim
 
 ## lint: Run rustfmt, clippy, rustdoc and the linters for Lua, Python and shell
-lint: lint-tools lint-lua lint-shell clippy doc
+lint: lint-scripts clippy doc
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt --manifest-path tests/fuzz/Cargo.toml --check
 
@@ -55,12 +55,10 @@ help-all:
 include tools/lint.mk
 include tests/suites.mk
 include tests/sim/sim.mk
-include tests/servers/servers.mk
 include tests/clients/clients.mk
 include tests/deployment/deployment.mk
-include tests/deployment/steady/steady.mk
 include tests/external/external.mk
-include tests/fuzz/fuzz.mk
 include bench/bench.mk
 include deploy/packaging.mk
 include deploy/release.mk
+include tests/long-checks.mk

@@ -26,11 +26,10 @@ deb: dist
 ## static: Build a statically linked target/static/redlockd
 # Links glibc statically, so hostnames resolve only through /etc/hosts and DNS. The explicit
 # --target keeps RUSTFLAGS away from build scripts and procedural macros.
-static: HOST = $(shell rustc -vV | sed -n 's/^host: //p')
 static:
 	RUSTFLAGS="-C target-feature=+crt-static" \
-	  $(CARGO) build --profile dist --locked --bin redlockd --target $(HOST) --target-dir target/static/build
-	install --strip target/static/build/$(HOST)/dist/redlockd target/static/redlockd
+	  $(CARGO) build --profile dist --locked --bin redlockd --target $(HOST_TRIPLE) --target-dir target/static/build
+	install --strip target/static/build/$(HOST_TRIPLE)/dist/redlockd target/static/redlockd
 
 ## auditable: Build a binary that embeds its dependency list, for cargo audit bin
 auditable: $(AUDITABLE)

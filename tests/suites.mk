@@ -68,8 +68,4 @@ test-alerts: $(PROMTOOL_3)
 test-tools:
 	$(PYTHON) -B -m unittest discover --start-directory tests/tools
 
-## evidence: Run the checks of tests/long-checks.txt; logs in target/evidence (ARGS='sweep soak')
-evidence:
-	@REQUIRE_TOOLCHAINS=1 tools/run-checks tests/long-checks.txt $(TARGET)/evidence $(ARGS)
-
-.PHONY: test-build test-rust test-slow test-generated test-alerts test-tools evidence
+.PHONY: test-build test-rust test-slow test-generated test-alerts test-tools

@@ -5,24 +5,16 @@ LINTED_PYTHON := tools tests/{harness,tools} tests/deployment/{compose/run,netwo
   tests/external/{browser,parity,services} $(TYPED_SCRIPTS)
 MYPY := MYPYPATH=tests:tests/external/browser:clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools
 
-## lint-tools: Lint and type-check the Python code in tools/ and tests/
-# mypy accepts only one script named `run` at a time.
-lint-tools: $(VENV)/ready
+## lint-scripts: Lint the Python code in tools/ and tests/, the Lua files and the shell scripts
+# mypy accepts only one script named `run` at a time. tools/cross-check splits its lists into words on purpose.
+lint-scripts: $(VENV)/ready
+	@tools/need luacheck=lua-check shellcheck=shellcheck
 	$(VENV)/bin/ruff format --no-cache --check $(LINTED_PYTHON)
 	$(VENV)/bin/ruff check --no-cache $(LINTED_PYTHON)
 	$(MYPY) tools/*.py
 	$(MYPY) --exclude test_services tests/harness tests/deployment/{network,operations} tests/external/{parity,services}
 	for script in $(TYPED_SCRIPTS); do $(MYPY) $$script || exit 1; done
-
-## lint-lua: Lint the Lua files that .luacheckrc does not exclude
-lint-lua:
-	@tools/need luacheck=lua-check
 	find . \( -name .git -o -name node_modules -o -name target \) -prune -o -name '*.lua' -exec luacheck --no-color {} +
-
-## lint-shell: Lint the shell scripts that make and CI run
-# tools/cross-check splits its lists into words on purpose.
-lint-shell:
-	@tools/need shellcheck=shellcheck
 	shellcheck .ci/run tools/install-promtool-3 tools/need tools/run-{checks,ignored,listed,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
 	shellcheck --exclude SC2046,SC2086 tools/cross-check
 
@@ -36,6 +28,9 @@ clippy: tests/fuzz/Cargo.lock
 	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --no-default-features --lib -- -D warnings
 	$(CARGO) clippy --config $(COLD_BUILD_CONFIG) --manifest-path tests/fuzz/Cargo.toml --target-dir $(TARGET) -- -D warnings
 
+tests/fuzz/Cargo.lock: Cargo.lock
+	cp $< $@
+
 # The example and --all-features select the dependency features that `clippy` has already checked.
 doc:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(CARGO_FLAGS) --workspace --no-deps --all-features --lib --bin redlockd-bench --example leader
@@ -46,4 +41,4 @@ doc:
 check-macos check-windows check-msrv:
 	tools/cross-check $(@:check-%=%) $(ARGS)
 
-.PHONY: lint-tools lint-lua lint-shell deny clippy doc check-macos check-windows check-msrv
+.PHONY: lint-scripts deny clippy doc check-macos check-windows check-msrv

@@ -3,7 +3,6 @@
 CARGO ?= cargo
 PYTHON ?= python3
 ARGS ?=
-DURATION ?= 30m
 # More threads than cores, because most tests spend their time waiting for servers.
 TEST_THREADS ?= $(if $(filter test,$@),$(WAITING_TEST_THREADS),6)
 # For the suites without the slow tests, which keep the processor busy.
@@ -11,6 +10,8 @@ WAITING_TEST_THREADS ?= 10
 
 # The option is part of SHELL, because make 3.81 ignores .SHELLFLAGS.
 SHELL := /bin/bash -o pipefail
+
+HOST_TRIPLE = $(shell rustc -vV | sed -n 's/^host: //p')
 
 VENV := target/venv
 # Cargo's output directory.

@@ -10,9 +10,9 @@ permissions:
   contents: read
 
 jobs:
-  weekly:
+  advisories:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 30
     container:
       image: rust:1.95.0-bookworm
       options: --init
@@ -22,51 +22,25 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/toolchains
       - run: make advisories
-      - name: Simulate with new seeds
-        if: ${{ !cancelled() }}
-        run: |
-          first=$(date +%s)
-          echo "To reproduce this run: make test-sim SIM_FIRST=$first SIM_SEEDS=5000"
-          make test-sim SIM_FIRST="$first" SIM_SEEDS=5000
+
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      checks: ${{ steps.list.outputs.checks }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "checks=$(sed -n 's/^define check_//p' tests/long-checks.mk | jq -Rnc '[inputs]')" >> "$GITHUB_OUTPUT"
 
   long:
+    needs: list
     strategy:
       fail-fast: false
       matrix:
-        # The default sizes are larger than those of `make evidence`, or the same.
-        target:
-          - fuzz
-          - prove-balancers
-          - prove-cluster
-          - prove-conformance
-          - prove-counter
-          - prove-failover
-          - prove-frameworks
-          - prove-greed
-          - prove-groups
-          - prove-haproxy
-          - prove-jobs
-          - prove-kubernetes
-          - prove-maintenance
-          - prove-memory
-          - prove-migration
-          - prove-page
-          - prove-parity
-          - prove-regions
-          - prove-replace
-          - prove-restarts
-          - prove-rolling
-          - prove-run
-          - prove-sentinel
-          - prove-services
-          - prove-steady
-          - prove-sweep
-          - prove-tokens
-          - prove-upgrade
-          - soak
-          - test-connect
-          - test-matrix
-          - test-page
+        check: ${{ fromJSON(needs.list.outputs.checks) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
@@ -81,9 +55,9 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/toolchains
-      - run: make ${{ matrix.target }}
+      - run: make prove-${{ matrix.check }}
       - name: Keep the input that a fuzzer found
-        if: failure() && matrix.target == 'fuzz'
+        if: failure() && matrix.check == 'fuzz'
         uses: actions/upload-artifact@v6
         with:
           name: fuzz-inputs

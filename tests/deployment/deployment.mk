@@ -17,9 +17,6 @@ test-systemd:
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	tests/deployment/systemd/run $(BUILT)/redlockd
 
-# The earlier name of `test-systemd`.
-test-unit: test-systemd
-
 ## test-kubernetes: Check the Kubernetes manifests against the binary
 test-kubernetes: $(VENV)/ready target/kustomize/ready
 	@tools/need openssl=openssl redis-server=redis-server
@@ -42,22 +39,10 @@ test-operations: $(VENV)/ready target/helm/ready
 	$(OPERATIONS) discover --start-directory tests/deployment/operations --top-level-directory tests/deployment
 	RUST_DRIVER=$$($(BUILD_RUST_DRIVER)) $(DEPLOYMENT_PYTHON) -m network
 
-## prove-memory: Measure the memory per waiter for each transport (WAITERS=300)
-prove-memory: $(VENV)/ready
-	@tools/need openssl=openssl redis-server=redis-server
-	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
-	WAITERS=$(or $(WAITERS),300) $(OPERATIONS) operations.test_memory -k every_transport
-
-## prove-sentinel: Count the jobs that a planned Sentinel failover ends under min-replicas-to-write
-prove-sentinel: $(VENV)/ready
-	@tools/need redis-server=redis-server
-	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
-	$(OPERATIONS) operations.prove_sentinel
-
-## prove-kubernetes: Apply the chart and the manifests to a Kubernetes API server and scheduler
-prove-kubernetes: $(VENV)/ready target/helm/ready target/kubernetes/ready
-	@tools/need etcd=etcd-server openssl=openssl
-	$(OPERATIONS) operations.prove_kubernetes
+## test-steady: Check that a few seconds of cycles of every lock type leave no keys behind
+test-steady: need-redis
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
+	$(PYTHON) tests/deployment/steady/run $(BUILT)/redlockd --patient --seconds 3 --rate 300 $(ARGS)
 
 ## test-packages: Install the Debian package and run one cron job on two hosts
 # Builds the package as `make deb` does, but uncompressed and from a binary that is faster to compile.
@@ -68,5 +53,4 @@ test-packages:
 	DPKG_DEB_COMPRESSOR_TYPE=none tools/deb $(BUILT)/redlockd target/deb/test
 	tests/deployment/packages/run target/deb/test/redlockd_*.deb
 
-.PHONY: test-compose test-production test-systemd test-unit test-kubernetes test-operations
-.PHONY: prove-memory prove-sentinel prove-kubernetes test-packages
+.PHONY: test-compose test-production test-systemd test-kubernetes test-operations test-steady test-packages

@@ -13,7 +13,7 @@ use crate::run::{self, RunResult};
 use crate::sample_size::sample_of;
 use crate::{ended_quarantines, evictions};
 
-/// The number of seeds to run if `SIM_SEEDS` is unset. `make prove-sim` runs many more.
+/// The number of seeds to run if `SIM_SEEDS` is unset. `make prove-simulation` runs many more.
 const DEFAULT_SEEDS: u64 = 100;
 
 /// The number of baseline runs for each run with a given severe fault.

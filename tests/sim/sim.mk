@@ -7,14 +7,6 @@ SIM_TEST = $(LONG_TEST) --features redlockd-sim/mutants --config profile.dev.pac
 test-sim:
 	SIM_PERCENT=$(or $(SIM_PERCENT),100) $(SIM_TEST) -- $(ARGS)
 
-## prove-sim: Run random simulations (SIM_SEEDS=20000)
-prove-sim:
-	SIM_PERCENT=100 SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(LONG_TEST) --test sim -- --nocapture
-
-## prove-sweep: Simulate every combination of lock type, partial operation and fault
-prove-sweep:
-	SWEEP="$(or $(SWEEP),all)" $(LONG_TEST) --test sim -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
-
 ## mutants: Check that the simulation detects each deliberate protocol bug
 # Prints only the results.
 mutants:
@@ -25,4 +17,4 @@ mutants:
 mutants-renew:
 	@WRITE=1 $(MAKE) --no-print-directory mutants
 
-.PHONY: test-sim prove-sim prove-sweep mutants mutants-renew
+.PHONY: test-sim mutants mutants-renew

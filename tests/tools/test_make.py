@@ -104,8 +104,8 @@ class Makefile(MachineTest):
         listed = re.findall(r"^  (\S+)", self.execute("make", "help-all"), re.MULTILINE)
         phony = " ".join(line for line in makefile_lines() if line.startswith(".PHONY:"))
 
-        self.assertIn("prove-sim", listed)
-        self.assertEqual(set(listed) - set(phony.split()), set())
+        # A pattern rule cannot be phony.
+        self.assertEqual(set(listed) - set(phony.split()), {"prove-NAME"})
 
     def test_no_makefile_has_syntax_that_make_3_81_lacks(self) -> None:
         self.assertEqual([line for line in makefile_lines() if NEWER_SYNTAX.search(line)], [])

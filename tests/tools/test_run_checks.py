@@ -1,11 +1,9 @@
-"""Tests tools/run-checks and the list of `make evidence`, with stand-ins for the checks."""
+"""Tests tools/run-checks and the list of the long checks, with stand-ins for the checks."""
 
 import re
 import shutil
 
-from machine import ROOT, MachineTest
-
-LIST = (ROOT / "tests/long-checks.txt").read_text()
+from machine import MachineTest
 
 
 class RunChecks(MachineTest):
@@ -16,60 +14,48 @@ class RunChecks(MachineTest):
         self.logs = self.directory / "evidence"
 
     def test_only_the_exit_status_decides_and_a_failure_hides_no_later_check(self) -> None:
-        self.add_program("broken", "echo ok; echo cause >&2; exit 3")
+        self.add_program("check-first", "echo ok; echo cause >&2; exit 3")
+        self.add_program("check-second", "echo FAILED")
 
-        output = self.run_checks("# A comment\n\nfirst broken\nsecond echo FAILED\n", status=1)
+        output = self.run_checks("first", "second", status=1)
 
         self.assertRegex(output, r"\n\nfirst +FAILED \(3\) .*first.log\nsecond +ok .*\ntotal: 1 passed; 1 failed;")
-        self.assertEqual((self.logs / "first.log").read_text(), "+ broken\nok\ncause\n")
-        self.assertEqual((self.logs / "second.log").read_text(), "+ echo FAILED\nFAILED\n")
+        self.assertEqual((self.logs / "first.log").read_text(), "ok\ncause\n")
 
     def test_a_filter_that_selects_no_test_fails(self) -> None:
-        self.assertIn("total: 0 passed; 1 failed;", self.run_checks("renamed echo running 0 tests", status=1))
+        self.add_program("check-renamed", "echo running 0 tests")
 
-    def test_a_check_that_reads_its_input_consumes_no_later_check(self) -> None:
-        self.assertIn("total: 2 passed; 0 failed;", self.run_checks("first wc\nsecond true"))
+        self.assertIn("total: 0 passed; 1 failed;", self.run_checks("renamed", status=1))
 
-    def test_names_select_whole_names(self) -> None:
-        self.add_recorder("check")
+    def test_an_unknown_name_or_size_runs_nothing(self) -> None:
+        self.add_program("redis-server")
+        self.add_recorder("cargo")
 
-        self.run_checks("a check 1\nab check 2\nb check 3\nc check 4\n", "ab", "c")
-
-        self.assertEqual(self.calls(), ["check 2", "check 4"])
-
-    def test_an_unknown_name_runs_nothing(self) -> None:
-        self.add_recorder("check")
-
-        output = self.run_checks("ab check\nc check\n", "c", "a", status=2)
-
-        self.assertIn("unknown check a; choose from: ab c", output)
+        for arguments in [["evidence", "ARGS=tokens token"], ["prove-token"]]:
+            self.assertIn("unknown check token; choose from: simulation ", self.execute("make", *arguments, status=2))
+        self.assertIn("got tiny", self.execute("make", "prove-tokens", "SIZE=tiny", status=2))
         self.assertEqual(self.calls(), [])
+
+    def test_a_variable_overrides_the_size(self) -> None:
+        for arguments, rolls in [([], 3), (["SIZE=small"], 1), (["SIZE=small", "ROLLS=7"], 7)]:
+            self.assertIn(f"\nROLLS={rolls} ", self.execute("make", "-n", "prove-replace", *arguments))
 
     def test_make_passes_on_no_names_and_allows_no_missing_toolchain(self) -> None:
         for name in ["go", "haproxy", "javac", "mvn", "nginx", "node", "npm", "php", "redis-server", "ruby"]:
             self.add_program(name)
-        self.add_program("cargo", 'echo "required=$REQUIRE_TOOLCHAINS $*"; exit 101')
+        self.add_program("cargo", 'echo "required=$REQUIRE_TOOLCHAINS $CASES $*"; exit 101')
 
         self.execute("make", "evidence", "ARGS=conformance", status=2)
 
-        self.assertRegex((self.logs / "conformance.log").read_text(), r"required=1 .* table:: -- ")
+        self.assertRegex((self.logs / "conformance.log").read_text(), r"required=1 Work .* table:: -- ")
 
-    def test_every_listed_target_exists_and_runs_weekly(self) -> None:
-        targets = set(re.findall(r"^\w+ +make (\S+)", LIST, re.MULTILINE))
-        known = re.findall(r"^  (\S+)", self.execute("make", "help-all"), re.MULTILINE)
-        weekly = (ROOT / ".github/workflows/scheduled.yml").read_text().split()
+    def test_the_help_describes_every_check_and_evidence_runs_the_first_ones(self) -> None:
+        described = re.findall(r"^    (\w+)", self.execute("make", "help-all"), re.MULTILINE)
+        known = self.execute("make", "evidence", "ARGS=none", status=2).partition("from: ")[2].partition(".")[0]
+        evidence = self.execute("make", "-n", "evidence").partition("/evidence ")[2]
 
-        self.assertIn("prove-parity", targets)
-        self.assertEqual(targets - set(known), set())
-        # CI runs all mutants.
-        self.assertEqual(targets - set(weekly), {"mutants"})
+        self.assertEqual(described, known.split())
+        self.assertEqual(evidence.split(), described[: described.index("maintenance") + 1])
 
-    def test_the_listed_upgrade_starts_from_the_latest_release(self) -> None:
-        [releases] = re.findall(r"\$\(or \$\(FROM\),(.+)\)", (ROOT / "tests/servers/servers.mk").read_text())
-
-        self.assertIn(f"make prove-upgrade FROM={releases.split()[-1]}\n", LIST)
-
-    def run_checks(self, checks: str, *names: str, status: int = 0) -> str:
-        file = self.directory / "list"
-        file.write_text(checks)
-        return self.execute("tools/run-checks", str(file), str(self.logs), *names, status=status)
+    def run_checks(self, *names: str, status: int = 0) -> str:
+        return self.execute("tools/run-checks", "check-", str(self.logs), *names, status=status)

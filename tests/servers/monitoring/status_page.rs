@@ -1,4 +1,4 @@
-//! Tests the status page over plain HTTP requests. `make test-page` covers it with a real browser.
+//! Tests the status page over plain HTTP requests. `make prove-browser` covers it with a real browser.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

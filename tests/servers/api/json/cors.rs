@@ -1,4 +1,4 @@
-//! Tests CORS by simulating browser requests. `make test-page` covers it with a real browser.
+//! Tests CORS by simulating browser requests. `make prove-browser` covers it with a real browser.
 
 use super::*;
 
