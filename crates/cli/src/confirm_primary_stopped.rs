@@ -9,7 +9,6 @@ use redlock_proto::recovery_service_client::RecoveryServiceClient;
 
 use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
-use crate::error::explain_unimplemented;
 use crate::json::JsonObject;
 use crate::output;
 use redlockd_format::duration::{format_duration, from_proto};
@@ -43,7 +42,7 @@ pub(crate) async fn run(
     let result = RecoveryServiceClient::new(channel)
         .confirm_stopped(ConfirmStoppedRequest { node, group, reason })
         .await;
-    let response = result.map_err(explain_unimplemented)?.into_inner();
+    let response = result?.into_inner();
 
     let left = from_proto(response.quarantine_left);
     let written = if client.output == OutputFormat::Json {

@@ -17,8 +17,7 @@ use crate::json::JsonObject;
         resync it. With `wait`, locking stops until every lease has expired. With `resume`, the \
         node votes at once, and a lock that it has lost can be granted to a second client. \
         `resume` also ends a running quarantine. Set nodes.on_data_loss to the same value in \
-        every proxy's file, which applies after a loss of all data. Needs a proxy of version 0.1.4 \
-        or later."
+        every proxy's file, which applies after a loss of all data."
 )]
 pub(crate) struct OnDataLossArgs {
     /// Policy to store on the nodes

@@ -9,7 +9,6 @@ use redlock_proto::quarantine_service_client::QuarantineServiceClient;
 
 use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::REQUEST_TIMEOUT;
-use crate::error::explain_unimplemented;
 use crate::json::JsonObject;
 
 /// Arguments of `redlockd nodes end-quarantine`.
@@ -19,7 +18,7 @@ use crate::json::JsonObject;
         limits.max_ttl. This command ends that wait once, and leaves the data loss policy \
         unchanged. Locks that the nodes still store stay held. A lost lock can be granted again, \
         so run it only if no holder of such a lock is still working. It changes nothing if a \
-        quorum votes. Needs a proxy of version 0.1.8 or later."
+        quorum votes."
 )]
 pub(crate) struct EndQuarantineArgs {
     /// Node group whose quarantine ends
@@ -39,7 +38,7 @@ pub(crate) async fn run(
     let channel = client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let request = EndQuarantineRequest { group: group.clone(), reason };
     let result = QuarantineServiceClient::new(channel).end_quarantine(request).await;
-    let nodes = result.map_err(explain_unimplemented)?.into_inner().resumed_nodes;
+    let nodes = result?.into_inner().resumed_nodes;
 
     let json = JsonObject::new().text("group", &group).field("resumed_nodes", nodes.as_slice());
     client.try_print(json, || {

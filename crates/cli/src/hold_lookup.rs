@@ -71,8 +71,7 @@ pub(crate) async fn get(servers: &ServerOptions, name: &str) -> Result<GetRespon
         .await
 }
 
-/// Returns the longest hold that this client may request. Returns `None` if the lookup fails, or
-/// if the proxy is too old to report the limit.
+/// Returns the longest hold that this client may request. Returns `None` if the lookup fails.
 pub(crate) async fn max_hold(servers: &ServerOptions) -> Option<Duration> {
     let client = ClientArgs { servers: servers.clone(), output: OutputFormat::Text };
     let call = async |calls| OperatorServiceClient::new(calls).who_am_i(WhoAmIRequest {}).await;

@@ -8,9 +8,8 @@ use redlock_client::address::Calls;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{HeldLock, ListRequest, ListWaitsRequest};
-use redlock_types::owner::{is_on_host, is_owner};
 use redlock_types::text;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode};
@@ -65,15 +64,8 @@ struct Listing {
 impl Listing {
     /// Adds the locks of one page, and keeps only the first `limit` in name order. Duplicates,
     /// which an unordered listing can return, are merged.
-    fn add(&mut self, locks: Vec<HeldLock>, request: &ListRequest, limit: usize) {
+    fn add(&mut self, locks: Vec<HeldLock>, limit: usize) {
         for lock in locks {
-            // Older proxies ignore the owner and host filters.
-            let matches_owner = request.owner.is_empty() || is_owner(&lock.owner, &request.owner);
-            let matches_host = request.host.is_empty() || is_on_host(&lock.owner, &request.host);
-            if !matches_owner || !matches_host {
-                continue;
-            }
-
             self.locks.insert(lock.name.clone(), lock);
             if self.locks.len() > limit {
                 self.locks.pop_last();
@@ -144,22 +136,8 @@ async fn fetch(
 ) -> Result<Listing, Status> {
     let mut listing = Listing::default();
     loop {
-        let page = match client.list(request.clone()).await {
-            // A load balancer has sent the token of an unordered listing to an older proxy.
-            Err(status)
-                if status.code() == Code::InvalidArgument
-                    && request.unordered
-                    && !request.page_token.is_empty() =>
-            {
-                request.unordered = false;
-                request.page_token.clear();
-                listing = Listing::default();
-                continue;
-            }
-            page => page?.into_inner(),
-        };
-
-        listing.add(page.locks, &request, limit);
+        let page = client.list(request.clone()).await?.into_inner();
+        listing.add(page.locks, limit);
         listing.is_restricted |= page.restricted;
 
         let has_enough = !request.unordered && listing.locks.len() == limit;
@@ -237,20 +215,11 @@ mod tests {
     use crate::test_support::{assert_json, ms};
 
     #[test]
-    fn pages_are_sorted_deduplicated_and_filtered() {
-        let lock = |(name, owner): (&str, &str)| HeldLock {
-            name: name.into(),
-            owner: owner.into(),
-            ..HeldLock::default()
-        };
-        let (request, mut listing) =
-            (ListRequest { host: "web-1".into(), ..ListRequest::default() }, Listing::default());
-        listing.add([("d", "app@web-1:1"), ("b", "app@web-1:2")].map(lock).into(), &request, 2);
-        listing.add(
-            [("a", "app@web-2:1"), ("b", "app@web-1:2"), ("c", "web-1")].map(lock).into(),
-            &request,
-            2,
-        );
+    fn pages_are_sorted_and_deduplicated() {
+        let lock = |name: &str| HeldLock { name: name.into(), ..HeldLock::default() };
+        let mut listing = Listing::default();
+        listing.add(["d", "b"].map(lock).into(), 2);
+        listing.add(["b", "c"].map(lock).into(), 2);
         assert_eq!(Vec::from_iter(listing.locks.keys()), ["b", "c"]);
     }
 

@@ -117,13 +117,12 @@ fn list_item(text: &str) -> String {
 
 /// Formats the state of the Redis servers as text, with one table per group of nodes.
 fn nodes_text(response: &ListNodesResponse) -> String {
-    if response.groups.len() < 2 {
-        return table(response.nodes.iter(), response.groups.first());
-    }
-
     let tables = response.groups.iter().map(|group| {
         let servers = response.nodes.iter().filter(|node| node.group == group.name);
-        format!("{}\n{}", group_heading(group), table(servers, Some(group)))
+        match response.groups.len() {
+            1 => table(response.nodes.iter(), group),
+            _ => format!("{}\n{}", group_heading(group), table(servers, group)),
+        }
     });
     tables.collect::<Vec<_>>().join("\n\n")
 }
@@ -136,9 +135,7 @@ fn group_heading(group: &GroupStatus) -> String {
 }
 
 /// Formats one node group as a table with a row per Redis server, followed by its stored settings.
-///
-/// `group` is `None` if the proxy is too old to report groups.
-fn table<'a>(servers: impl Iterator<Item = &'a NodeStatus>, group: Option<&GroupStatus>) -> String {
+fn table<'a>(servers: impl Iterator<Item = &'a NodeStatus>, group: &GroupStatus) -> String {
     let (counter, nodes): (Vec<_>, Vec<_>) =
         servers.partition(|node| node.role() == NodeRole::Fence);
     let mut lines = vec![TABLE.row(&["NODE", "STATE", "ROUND TRIP", "CLOCK", "UPTIME", "VERSION"])];
@@ -148,7 +145,7 @@ fn table<'a>(servers: impl Iterator<Item = &'a NodeStatus>, group: Option<&Group
         lines.extend(counter.iter().map(|node| rows(node)));
     }
 
-    if let Some(stored) = group.and_then(|group| group.settings.as_ref()) {
+    if let Some(stored) = &group.settings {
         lines.extend(settings::lines(stored));
     }
     lines.join("\n")

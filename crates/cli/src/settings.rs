@@ -10,7 +10,7 @@ use redlock_proto::{
     GroupStatus, ListNodesRequest, SetLimitsRequest, SetNodesRequest, SetNodesResponse,
     StoredSettings, proto_duration,
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
@@ -72,9 +72,9 @@ enum LimitsSubcommand {
         after_help = "The maximum TTL is stored on the Redis nodes. It also sets how long the \
             cluster stops granting locks after a majority of the nodes loses its data. A lower \
             value applies to new leases and renewals at once, and is stored when all longer leases \
-            have expired. To lower it, stop all proxies of version 0.1.1, run this command, and \
-            then lower limits.max_ttl in the proxy configuration. Once you have used this command, \
-            editing limits.max_ttl no longer changes the stored value."
+            have expired. To lower it, run this command, and then lower limits.max_ttl in the \
+            proxy configuration. Once you have used this command, editing limits.max_ttl no longer \
+            changes the stored value."
     )]
     Set {
         /// Longest TTL of a lease, such as 30s
@@ -98,11 +98,7 @@ pub(crate) async fn set_nodes(
         dry_run: change.dry_run,
         reason: change.reason.clone(),
     };
-    let plan = SettingsServiceClient::new(channel)
-        .set_nodes(request)
-        .await
-        .map_err(explain_unimplemented)?
-        .into_inner();
+    let plan = SettingsServiceClient::new(channel).set_nodes(request).await?.into_inner();
 
     let target = plan.steps.last().map_or(&plan.stored, |step| &step.nodes);
     let steps: Vec<_> = plan.steps.iter().map(|step| step.nodes.clone()).collect();
@@ -146,11 +142,7 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
         dry_run: change.dry_run,
         reason: change.reason.clone(),
     };
-    let response = SettingsServiceClient::new(channel)
-        .set_limits(request)
-        .await
-        .map_err(explain_unimplemented)?
-        .into_inner();
+    let response = SettingsServiceClient::new(channel).set_limits(request).await?.into_inner();
 
     let stored = from_proto(response.stored_max_ttl).unwrap_or_default();
     let before = format_duration(stored);
@@ -311,13 +303,4 @@ fn plan_text(plan: &SetNodesResponse) -> String {
         before = &step.nodes;
     }
     lines.join("\n")
-}
-
-fn explain_unimplemented(status: Status) -> Status {
-    match status.code() {
-        Code::Unimplemented => Status::failed_precondition(
-            "this proxy is too old to change stored settings; upgrade every proxy first",
-        ),
-        _ => status,
-    }
 }

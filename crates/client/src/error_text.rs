@@ -23,11 +23,11 @@ impl ConnectError {
     }
 }
 
-/// Returns whether a proxy's message rejects the request field `field`.
+/// Returns whether a proxy's message rejects the request field `ttl`.
 ///
 /// `SessionFailed` names the invalid field only at the start of its message.
-pub(crate) fn rejects_field(message: &str, field: &str) -> bool {
-    message.starts_with(field)
+pub(crate) fn rejects_ttl(message: &str) -> bool {
+    message.starts_with("ttl")
 }
 
 /// Returns whether a proxy's reason for not renewing a lease is its maximum hold time.

@@ -121,7 +121,7 @@ impl<K> LockRequest<K> {
     ///
     /// If the holder of this lock waits, directly or indirectly, for a declared lease, the newest
     /// waiter in the cycle gets [`AcquireError::Deadlock`] within about a second and must release
-    /// its locks. Version 0.1.0 proxies ignore this option.
+    /// its locks.
     pub fn while_holding(mut self, lock_id: impl Into<String>) -> Self {
         self.lock.while_holding.push(lock_id.into());
         self
@@ -144,8 +144,6 @@ impl<K> LockRequest<K> {
     /// If callers request different numbers, the largest one limits the number of holders.
     /// [`Lease::slot`] returns the acquired slot. Fencing tokens increase per slot, so they can
     /// only protect a separate resource for each slot.
-    ///
-    /// Version 0.1.0 proxies only use the first slot.
     pub fn slots(mut self, slots: u32) -> Self {
         self.lock.slots = slots;
         self
@@ -156,8 +154,6 @@ impl<K> LockRequest<K> {
     ///
     /// There is no upgrade: a shared holder must release before it requests the exclusive lock, or
     /// it waits for itself. [`Lease::downgrade`] downgrades an exclusive lock.
-    ///
-    /// Version 0.1.0 proxies reject this request.
     pub fn shared(mut self) -> Self {
         self.lock.is_shared = true;
         self
@@ -168,8 +164,6 @@ impl<K> LockRequest<K> {
     ///
     /// A request can have up to 64 names, with at most 16 KiB in total. Callers that list the same
     /// names in a different order do not deadlock.
-    ///
-    /// Version 0.1.0 proxies reject this request.
     pub fn and(mut self, name: impl Into<String>) -> Self {
         self.lock.more_names.push(name.into());
         self
@@ -179,9 +173,6 @@ impl<K> LockRequest<K> {
     /// a subtree lock on `//warehouse/eu` covers `//warehouse/eu/berlin`.
     ///
     /// Only names that start with `//` are paths.
-    ///
-    /// Version 0.1.0 proxies reject this request and still grant locks inside a locked subtree, so
-    /// upgrade all proxies before using it.
     pub fn subtree(mut self) -> Self {
         self.lock.is_subtree = true;
         self
@@ -206,8 +197,6 @@ impl<K> LockRequest<K> {
     /// client.with_lock(client.lock("report").at_most_every(day), async |_| false).await;
     /// # }
     /// ```
-    ///
-    /// Version 0.1.0 proxies reject this request.
     pub fn at_most_every(mut self, period: impl Into<Option<Duration>>) -> LockRequest<Periodic> {
         self.lock.min_hold = period.into();
         self.into_kind()

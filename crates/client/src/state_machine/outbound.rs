@@ -11,14 +11,9 @@ use crate::command::AcquireOptions;
 
 use super::{LockEntry, LockPhase, LockStateMachine, QueuedMessage, midpoint};
 
-/// Longest time that one acquire request may wait for a lock. Longer waits are split into several
-/// requests.
-const MAX_WAIT: Duration = Duration::from_secs(3_600);
-
 /// Longest wait per acquire request. Longer waits are split into several requests.
 ///
-/// Applies only if the proxy keeps the caller's place in the wait queue between requests. The limit
-/// exists because a load balancer may close a stream that has been silent for 15 s.
+/// A load balancer may close a stream that has been silent for 15 s.
 const WAIT_SLICE: Duration = Duration::from_secs(10);
 
 /// Smallest value that a proxy accepts for `max_hold`, the limit on how long a lease is held.
@@ -184,13 +179,7 @@ impl LockStateMachine {
         let waited = entry.progress.first_sent.map(|first_sent| now - first_sent);
         let is_trial = !entry.progress.was_contended
             && waited.is_none_or(|waited| waited < self.settings.retry_timeout);
-        let slice = if !session.keeps_place {
-            MAX_WAIT
-        } else if is_trial {
-            TRIAL_WAIT
-        } else {
-            WAIT_SLICE
-        };
+        let slice = if is_trial { TRIAL_WAIT } else { WAIT_SLICE };
         let left = match entry.options.wait_deadline {
             Some(deadline) => deadline.saturating_duration_since(now),
             None => Duration::MAX,
@@ -332,9 +321,6 @@ fn acquire_request(entry: &LockEntry, times: WaitTimes, abandon: bool) -> proto:
 }
 
 /// Returns the lock mode to send in an acquire request.
-///
-/// Old proxies silently ignore options that they do not know. An exclusive request that uses such
-/// options is therefore sent with the mode `All`, which makes old proxies reject it.
 fn mode(options: &AcquireOptions) -> proto::LockMode {
     let needs_all = options.lock.min_hold.is_some()
         || options.lock.is_subtree

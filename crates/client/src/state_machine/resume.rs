@@ -86,8 +86,7 @@ impl LockStateMachine {
 
         // Until a lease is renewed, its events acknowledge a message of the old stream.
         let send_times = previous.state.send_times.followed_by(send_times);
-        self.session =
-            Some(SessionState::new(now, previous.state.id, send_times, previous.state.keeps_place));
+        self.session = Some(SessionState::new(now, previous.state.id, send_times));
 
         for (id, listed) in ids.iter().zip(leases) {
             self.resume_lease(now, *id, listed);

@@ -37,7 +37,6 @@ struct Harness {
     machine: LockStateMachine,
     now: Instant,
     next_id: u64,
-    keeps_place: bool,
     permits: Arc<Semaphore>,
 }
 
@@ -50,13 +49,7 @@ impl Harness {
             },
             1,
         );
-        Self {
-            machine,
-            now: Instant::now(),
-            next_id: 1,
-            keeps_place: false,
-            permits: Arc::new(Semaphore::new(10_000)),
-        }
+        Self { machine, now: Instant::now(), next_id: 1, permits: Arc::new(Semaphore::new(10_000)) }
     }
 
     /// Creates a harness with an open session.
@@ -69,11 +62,8 @@ impl Harness {
     fn connect(&mut self) {
         let mut send_times = MessageSendTimes::default();
         send_times.on_send(self.machine.next_seq(), self.now);
-        let opened = proto::SessionOpened {
-            session_id: SESSION_ID.to_owned(),
-            keeps_place: self.keeps_place,
-            ..Default::default()
-        };
+        let opened =
+            proto::SessionOpened { session_id: SESSION_ID.to_owned(), ..Default::default() };
         self.machine.on_session(self.now, send_times, opened);
     }
 
@@ -287,12 +277,12 @@ fn request_long_hold(harness: &mut Harness) -> (u64, oneshot::Receiver<AcquireRe
 }
 
 #[test]
-fn a_proxy_without_long_holds_gets_upgrade_advice() {
+fn a_rejected_long_hold_is_not_retried() {
     let mut harness = Harness::connected(false);
     let (_, mut reply, seq) = request_long_hold(&mut harness);
-    harness.receive(seq, invalid(seq, "mode: unknown"));
+    harness.receive(seq, invalid(seq, "hold_for: too long"));
     let error = reply.try_recv().unwrap().unwrap_err().to_string();
-    assert!(error.contains("ttl: too long") && error.contains("upgrade the proxies"), "{error}");
+    assert!(error.ends_with("hold_for: too long"), "{error}");
 }
 
 #[test]
@@ -340,7 +330,7 @@ fn contended_by(acquire: u64, owner: &str) -> ProxyMessage {
 #[test]
 fn a_long_wait_starts_with_a_trial_and_continues_at_once() {
     for has_others in [false, true] {
-        let mut harness = Harness { keeps_place: true, ..Harness::new(has_others) };
+        let mut harness = Harness::new(has_others);
         harness.connect();
         let _caller = harness.acquire(harness.options(ms(20_000)));
 
@@ -358,7 +348,7 @@ fn a_long_wait_starts_with_a_trial_and_continues_at_once() {
 
 #[test]
 fn trials_continue_during_an_outage_until_the_retry_timeout() {
-    let mut harness = Harness { keeps_place: true, ..Harness::new(true) };
+    let mut harness = Harness::new(true);
     harness.connect();
     let _caller = harness.acquire(harness.options(ms(60_000)));
     let mut seq = harness.expect_acquire().0;
@@ -506,7 +496,7 @@ fn validity_counts_from_send_time() {
     );
     assert_eq!(
         (duration(request.ttl), duration(request.wait), request.request_id.len()),
-        (TTL, ms(3_000), 16)
+        (TTL, crate::TRIAL_WAIT, 16)
     );
     harness.jump_time(ms(700));
     let response = SessionResponse {
@@ -659,7 +649,7 @@ fn acquire_is_retried_with_higher_attempt_after_disconnect() {
     let (seq, second) = harness.expect_acquire();
     let (first, second) = (first.request.unwrap(), second.request.unwrap());
     assert_eq!((second.attempt, &second.request_id), (2, &first.request_id));
-    assert_eq!(duration(second.wait), ms(56_000));
+    assert_eq!(duration(second.wait) + duration(second.further_wait), ms(56_000));
     harness.receive(seq, granted(seq, "rl1_a", 9_000));
     assert!(reply_rx.try_recv().unwrap().is_ok());
 }
