@@ -1,6 +1,7 @@
 //! Plain-text tables that wrap or truncate their rows to fit an 80-column terminal where possible.
 
 use redlock_types::text;
+use textwrap::{Options, WordSplitter};
 
 use crate::text_width::{display_width, truncate};
 
@@ -104,24 +105,18 @@ pub(crate) fn wrapped(text: &str, begin: usize) -> String {
 
 /// Word-wraps text like [`wrapped`], for lines of `width` columns.
 pub(crate) fn wrapped_to(text: &str, begin: usize, width: usize) -> String {
+    // Names and addresses stay whole, so that they can be copied.
+    let options = Options::new(width.saturating_sub(begin))
+        .break_words(false)
+        .word_splitter(WordSplitter::NoHyphenation);
+
     let mut shown = String::new();
-    let mut used = begin;
-
-    for (number, word) in text.split(' ').enumerate() {
-        let length = display_width(word);
-        let blank = usize::from(number > 0);
-        if used > 0 && used + blank + length > width {
-            let begin = fit_start_column(begin, length, width);
-            shown.push('\n');
-            shown.extend(std::iter::repeat_n(' ', begin));
-            used = begin;
-        } else {
-            shown.extend(std::iter::repeat_n(' ', blank));
-            used += blank;
+    for (number, line) in textwrap::wrap(text, options).iter().enumerate() {
+        let indent = fit_start_column(begin, display_width(line), width);
+        if number > 0 || indent < begin {
+            shown += &format!("\n{:indent$}", "");
         }
-
-        shown += word;
-        used += length;
+        shown += line;
     }
     shown
 }

@@ -224,7 +224,7 @@ async fn caller_sampling_decision_overrides_the_sample_ratio() {
     let mut malformed = with_traceparent(get("a"), "01");
     malformed
         .metadata_mut()
-        .insert("traceparent", format!("00-{TRACE}-{PARENT}-1").parse().unwrap());
+        .insert("traceparent", format!("00-{TRACE}-0000000000000000-01").parse().unwrap());
 
     let mut client = never.client().await;
     client.get(get("a")).await.unwrap();

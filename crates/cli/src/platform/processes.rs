@@ -8,14 +8,13 @@ use std::{fmt, fs};
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Pid, getpgid, getpgrp, getpid};
+#[cfg(target_os = "linux")]
+use procfs::{ProcResult, process::Process};
 
 use super::is_portable;
 
 /// The columns to request from `ps`. Each has this name on macOS, the BSDs and Linux.
 const PS_COLUMNS: &str = "pid,ppid,pgid,stat,ucomm";
-
-/// The number of fields between `pgrp` and `num_threads` in `/proc/PID/stat`.
-const FIELDS_BEFORE_THREAD_COUNT: usize = 14;
 
 /// An entry of the process table.
 #[derive(Clone, Debug)]
@@ -38,31 +37,20 @@ impl fmt::Display for ProcessInfo {
 }
 
 impl ProcessInfo {
-    /// Parses the contents of `/proc/PID/stat`. Returns the process and whether it has exited, or
-    /// `None` for malformed input.
-    ///
-    /// The executable name may contain any character, including parentheses.
-    fn parse_stat(stat: &str) -> Option<(Self, bool)> {
-        let (pid, rest) = stat.split_once(" (")?;
-        let (program, rest) = rest.rsplit_once(") ")?;
-
-        let mut fields = rest.split(' ');
-        let state = fields.next()?;
-        let is_stopped = state == "T";
-        let parent = Pid::from_raw(fields.next()?.parse().ok()?);
-        let group = Pid::from_raw(fields.next()?.parse().ok()?);
-        let pid = Pid::from_raw(pid.parse().ok()?);
+    /// Reads `/proc/PID/stat`. Returns the process and whether it has exited, or `None` if it is
+    /// gone or hidden.
+    #[cfg(target_os = "linux")]
+    fn read(process: ProcResult<Process>) -> Option<(Self, bool)> {
+        let stat = process.ok()?.stat().ok()?;
+        let [pid, parent, group] = [stat.pid, stat.ppid, stat.pgrp].map(Pid::from_raw);
+        let (is_stopped, started) = (stat.state == 'T', Some(stat.starttime));
 
         // The state is that of the main thread, which can exit before the others.
-        let threads: u32 = fields.nth(FIELDS_BEFORE_THREAD_COUNT)?.parse().ok()?;
-        let has_ended = matches!(state, "Z" | "X") && threads <= 1;
-
-        let started = fields.nth(1)?.parse().ok();
-        let program = program.to_owned();
-        Some((Self { pid, parent, group, program, is_stopped, started }, has_ended))
+        let has_ended = matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1;
+        Some((Self { pid, parent, group, program: stat.comm, is_stopped, started }, has_ended))
     }
 
-    /// Parses a line of `ps` with the [`PS_COLUMNS`], like [`Self::parse_stat`].
+    /// Parses a line of `ps` with the [`PS_COLUMNS`]. Returns the process and whether it has exited.
     fn parse_ps(line: &str) -> Option<(Self, bool)> {
         let mut fields = line.split_whitespace();
         let pid = Pid::from_raw(fields.next()?.parse().ok()?);
@@ -156,15 +144,16 @@ pub(super) fn own_descendants(excluded: &[Pid]) -> Vec<ProcessInfo> {
 }
 
 /// Returns the children of all threads of a process, including zombies.
+#[cfg(target_os = "linux")]
 fn children_of(parent: Pid) -> Vec<Pid> {
-    let Ok(threads) = fs::read_dir(format!("/proc/{parent}/task")) else { return Vec::new() };
+    let threads = Process::new(parent.as_raw()).and_then(|process| process.tasks());
+    let lists = threads.into_iter().flatten().flat_map(|thread| thread?.children());
+    lists.flatten().map(|child| Pid::from_raw(child.cast_signed())).collect()
+}
 
-    let mut children = Vec::new();
-    for thread in threads.flatten() {
-        let list = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        children.extend(list.split_whitespace().flat_map(str::parse).map(Pid::from_raw));
-    }
-    children
+#[cfg(not(target_os = "linux"))]
+fn children_of(_: Pid) -> Vec<Pid> {
+    Vec::new()
 }
 
 /// Returns the running descendants of `ancestor`, except those in `excluded` and their descendants.
@@ -193,12 +182,11 @@ fn descendants(ancestor: Pid, excluded: &[Pid]) -> Vec<ProcessInfo> {
 
 /// Returns a process and whether it has exited, or `None` if it does not exist.
 fn find(pid: Pid) -> Option<(ProcessInfo, bool)> {
-    if is_portable() {
-        return run_ps(&["-p", &pid.to_string()]).pop();
+    #[cfg(target_os = "linux")]
+    if !is_portable() {
+        return ProcessInfo::read(Process::new(pid.as_raw()));
     }
-
-    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-    ProcessInfo::parse_stat(&String::from_utf8_lossy(&stat))
+    run_ps(&["-p", &pid.to_string()]).pop()
 }
 
 /// Returns the processes that the options in `selection` choose, or none if `ps` cannot run.
@@ -222,20 +210,12 @@ fn run_ps(selection: &[&str]) -> Vec<(ProcessInfo, bool)> {
 
 /// Returns each process, and whether it has exited.
 fn all_processes() -> Vec<(ProcessInfo, bool)> {
-    if is_portable() {
-        return run_ps(&["-A"]);
+    #[cfg(target_os = "linux")]
+    if !is_portable() {
+        let processes = procfs::process::all_processes().into_iter().flatten();
+        return processes.filter_map(ProcessInfo::read).collect();
     }
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-
-    let mut processes = Vec::new();
-    for entry in entries.flatten() {
-        let is_process = entry.file_name().as_encoded_bytes()[0].is_ascii_digit();
-        // Skip processes that have exited since the directory was read.
-        if is_process && let Ok(stat) = fs::read(entry.path().join("stat")) {
-            processes.extend(ProcessInfo::parse_stat(&String::from_utf8_lossy(&stat)));
-        }
-    }
-    processes
+    run_ps(&["-A"])
 }
 
 #[cfg(test)]
@@ -294,29 +274,24 @@ mod tests {
         assert!(reads < OTHERS, "{reads} reads");
     }
 
-    fn parse_stat(program: &str, state: char, threads: u32) -> (ProcessInfo, bool) {
-        let stat =
-            format!("12 ({program}) {state} 3 4 5 0 -1 64 0 0 0 0 0 0 0 0 20 0 {threads} 0 9\n");
-        ProcessInfo::parse_stat(&stat).unwrap()
-    }
-
     #[test]
-    fn a_process_ends_with_its_last_thread() {
-        assert!(!parse_stat("a", 'Z', 2).1);
-        assert!(parse_stat("a", 'Z', 1).1);
-        assert!(parse_stat("a", 'X', 0).1);
-    }
+    #[cfg(target_os = "linux")]
+    fn a_process_with_an_odd_name_is_found_until_it_ends() {
+        use std::io::Read;
+        use std::process::Stdio;
 
-    #[test]
-    fn process_names_may_contain_parentheses() {
-        let (process, has_ended) = parse_stat("a) R (b", 'S', 1);
-        assert_eq!(
-            (process.pid.as_raw(), process.parent.as_raw(), process.group.as_raw()),
-            (12, 3, 4)
-        );
-        assert_eq!((process.program.as_str(), has_ended), ("a) R (b", false));
-        assert!(
-            ProcessInfo::parse_stat("").is_none() && ProcessInfo::parse_stat("12 (a) S").is_none()
-        );
+        let mut command = Command::new("sh");
+        command.args(["-c", r"printf 'a) R (\377\nb' > /proc/self/comm; echo; read _"]);
+        let mut shell = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let pid = Pid::from_raw(shell.id().cast_signed());
+        shell.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+        for listed in [own_descendants(&[]), descendants(getpid(), &[])] {
+            let process = listed.iter().find(|process| process.pid == pid).unwrap();
+            assert_eq!((&*process.program, process.parent), ("a) R (\u{fffd}\nb", getpid()));
+        }
+
+        shell.wait().unwrap();
+        assert!(find(pid).is_none() && children_of(pid).is_empty());
     }
 }

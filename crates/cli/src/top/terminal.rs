@@ -2,7 +2,7 @@
 
 use std::io::{Read, stdin};
 
-use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
+use crossterm::terminal::{disable_raw_mode, enable_raw_mode};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -71,7 +71,6 @@ fn setup_error(error: impl std::fmt::Display) -> String {
 
 /// A handle that keeps the terminal in raw mode on the alternate screen until it is dropped.
 pub(super) struct AlternateScreenGuard {
-    saved_settings: Termios,
     /// A channel that closes when the user quits.
     keys: mpsc::Receiver<()>,
     terminated: Signal,
@@ -81,7 +80,6 @@ pub(super) struct AlternateScreenGuard {
 impl AlternateScreenGuard {
     /// Switches the terminal to raw mode and the alternate screen, and starts reading keys.
     pub(super) fn open() -> Result<Self, String> {
-        let before = tcgetattr(stdin()).map_err(setup_error)?;
         let terminated = signal(SignalKind::terminate()).map_err(setup_error)?;
         let resized = signal(SignalKind::window_change()).map_err(setup_error)?;
 
@@ -92,12 +90,9 @@ impl AlternateScreenGuard {
             drop(reading);
         });
 
-        let mut raw = before.clone();
-        // Read Ctrl-C as an ordinary key, so that the terminal is restored before exit.
-        raw.local_flags.remove(LocalFlags::ICANON | LocalFlags::ECHO | LocalFlags::ISIG);
-        tcsetattr(stdin(), SetArg::TCSANOW, &raw).map_err(setup_error)?;
-
-        let screen = Self { saved_settings: before, keys, terminated, resized };
+        // In raw mode, Ctrl-C is an ordinary key, so the terminal is restored before exit.
+        enable_raw_mode().map_err(setup_error)?;
+        let screen = Self { keys, terminated, resized };
         output::written(ENTER_ALTERNATE_SCREEN)?;
         Ok(screen)
     }
@@ -138,7 +133,7 @@ impl Drop for AlternateScreenGuard {
     fn drop(&mut self) {
         // Errors mean that the terminal is closed, so there is nothing to restore.
         let _ = output::written(LEAVE_ALTERNATE_SCREEN);
-        let _ = tcsetattr(stdin(), SetArg::TCSANOW, &self.saved_settings);
+        let _ = disable_raw_mode();
     }
 }
 

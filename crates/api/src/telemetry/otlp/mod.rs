@@ -5,15 +5,18 @@
 //! without one are sampled at random.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::SystemTime;
 
 use http::HeaderMap;
+use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{
-    SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState,
+    SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags, TraceId, TraceState,
 };
-use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry::{Context, InstrumentationScope, KeyValue};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{
     IdGenerator, RandomIdGenerator, Sampler, SamplingDecision, ShouldSample, SpanData, SpanEvents,
     SpanLinks,
@@ -24,10 +27,8 @@ use redlockd_cluster::trace::{SpanRecorder, Trace, TraceSpan};
 use tokio::time::Instant;
 
 mod export;
-mod traceparent;
 
 use export::SpanSender;
-use traceparent::TraceParent;
 
 /// The rule that selects the requests to trace. This type is not offered to users.
 #[doc(hidden)]
@@ -105,18 +106,12 @@ impl Tracer {
     /// Starts a trace for a request with these headers. The trace is inactive if the request is not
     /// sampled.
     pub fn trace_request(self: &Arc<Self>, headers: &HeaderMap, received: Instant) -> Trace {
-        let Some(parent) = TraceParent::from_headers(headers) else {
-            return self.sample(received, None);
+        let Some(parent) = caller_span(headers) else { return self.sample(received, None) };
+        let is_sampled = match self.follows_caller {
+            true => parent.is_sampled(),
+            false => self.is_in_sample(parent.trace_id()),
         };
-        if self.follows_caller && !parent.is_sampled() {
-            return Trace::default();
-        }
-
-        let Some(context) = parent.context() else { return Trace::default() };
-        if !self.follows_caller && !self.is_in_sample(context.trace_id()) {
-            return Trace::default();
-        }
-        self.start_trace(context, received, None)
+        if is_sampled { self.start_trace(parent, received, None) } else { Trace::default() }
     }
 
     /// Starts a trace for one session message, if it is sampled. Each message gets its own trace,
@@ -165,6 +160,21 @@ impl Tracer {
             votes: AtomicU32::new(0),
         }))
     }
+}
+
+/// Returns the span that the W3C Trace Context headers name, or `None` if they are missing or invalid.
+fn caller_span(headers: &HeaderMap) -> Option<SpanContext> {
+    headers.get("traceparent")?;
+
+    // HTTP defines a repeated header as a comma-separated list.
+    let field = |name: &str| {
+        let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+        (name.to_owned(), Vec::from_iter(values).join(","))
+    };
+    let fields = HashMap::from(["traceparent", "tracestate"].map(field));
+
+    let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &fields);
+    Some(context.span().span_context().clone()).filter(SpanContext::is_valid)
 }
 
 /// The span recorder of one sampled request. Spans are queued for export as they end.
@@ -341,5 +351,25 @@ fn status_code(outcome: RequestOutcome) -> (&'static str, bool) {
         | RequestOutcome::Held
         | RequestOutcome::Free
         | RequestOutcome::Ok => ("OK", false),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PARENT: (&str, &str) =
+        ("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
+
+    fn span_of(pairs: &[(&str, &str)]) -> Option<SpanContext> {
+        let parse = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
+        caller_span(&pairs.iter().map(parse).collect())
+    }
+
+    #[test]
+    fn only_tracestate_may_be_repeated() {
+        let span = span_of(&[PARENT, ("tracestate", "a=1"), ("tracestate", "b=2")]).unwrap();
+        assert_eq!(span.trace_state().header(), "a=1,b=2");
+        assert_eq!(span_of(&[PARENT, PARENT]), None);
     }
 }
