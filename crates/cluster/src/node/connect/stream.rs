@@ -95,7 +95,7 @@ pub(super) async fn connect_tcp(
     settings: TcpSettings,
 ) -> io::Result<TcpStream> {
     let addresses = dns::resolve(host, port, settings.slow_lookup).await?;
-    let stream = tcp_connect::connect_any(addresses).await?;
+    let stream = redlock_types::tcp::connect_any(&addresses).await?;
 
     stream.set_nodelay(true)?;
     stream.set_zero_linger()?;
