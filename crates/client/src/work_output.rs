@@ -79,6 +79,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_repeating_leader_without_a_period_continues_after_an_error() {
+        let client = FakeService::default().client();
+        let request = client.lock("a").at_most_every(None).repeat();
+        let (runs, mut started) = tokio::sync::mpsc::unbounded_channel();
+
+        let work = |_| {
+            runs.send(()).unwrap();
+            async {
+                tokio::task::yield_now().await;
+                Err::<(), _>("no input")
+            }
+        };
+        tokio::select! {
+            result = client.lead(request, work) => panic!("the leader returned {result:?}"),
+            () = async { for _ in 0..3 { started.recv().await; } } => {}
+        }
+    }
+
+    #[tokio::test]
     async fn the_error_of_an_inner_block_does_not_end_the_outer_period() {
         let client = FakeService::default().client();
         let request = client.lock("a").at_most_every(HOUR).reentrant();

@@ -6,7 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use redlockd::proto::AcquireRequest;
+use axum::response::Response;
+use prost::Message;
+use redlockd::proto::revoke_response::Outcome;
+use redlockd::proto::{AcquireRequest, Ending, RevokeResponse, RevokedHolder};
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::transport::server::TcpIncoming;
@@ -26,6 +29,18 @@ enum Reaction {
     Deny,
     /// The call stays open, and the load balancer keeps responding to pings.
     Hang,
+    /// A revocation seems to have ended leases with these IDs.
+    Revoked(&'static str, &'static str),
+}
+
+/// Builds the gRPC response to a revocation that has ended two leases.
+fn revoked(lease: &str, other: &str) -> Response {
+    let ending = Ending { lease: lease.to_owned(), ..Default::default() };
+    let others = vec![RevokedHolder { lease: other.to_owned(), ..Default::default() }];
+    let message = RevokeResponse { outcome: Some(Outcome::Ending(ending)), others }.encode_to_vec();
+
+    let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+    Status::ok("").into_http::<Body>().map(|_| [&[0][..], &length, &message].concat().into())
 }
 
 /// Starts a load balancer that loses the responses to the calls of `method` whose zero-based numbers
@@ -58,6 +73,7 @@ async fn start_balancer(
                 Reaction::Fail => return Status::unavailable("upstream reset").into_http::<Body>(),
                 Reaction::Deny => return Status::permission_denied("the remedy").into_http(),
                 Reaction::Hang => std::future::pending().await,
+                Reaction::Revoked(lease, other) => return revoked(lease, other),
             }
         }
         forward().await.unwrap().map(Body::new)
@@ -172,6 +188,25 @@ async fn revoke_now_revokes_nothing_if_its_first_request_is_denied_or_unanswered
 
         assert_failed(&output, code, &[text]);
         assert!(is_held(&mut client, &lease.lock_id).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn revoke_now_deletes_nothing_if_the_response_lacks_a_lease_id() {
+    const SOFTWARE: i32 = 70;
+    const LEASE: &str = "0123456789abcdef";
+    let Deployment { cluster: _cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let mut client = proxy.client().await;
+    let request = AcquireRequest { ttl: seconds(240), wait: seconds(240), ..request_for("a") };
+    granted(&mut client, request).await;
+    let mut tasks = JoinSet::new();
+
+    for reaction in [Reaction::Revoked("", LEASE), Reaction::Revoked(LEASE, "")] {
+        let url = start_balancer(&proxy, "/Revoke", 1..2, reaction, &mut tasks).await;
+        let output = run_at(&url, &proxy, &["revoke", "a", "--now", "--reason", "dead"]);
+
+        contended(&mut client, request_for("a")).await;
+        assert_failed(&output, SOFTWARE, &["becomes free when its lease expires"]);
     }
 }
 
