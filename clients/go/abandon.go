@@ -67,11 +67,6 @@ func (a *acquisition) abandon(at *proxy) {
 	// If every attempt fails, a lease that remains expires by itself.
 	_ = a.client.callAnyProxy(a.client.acquires, at, retryTimeout, func(via *proxy) error {
 		err := try(via)
-		if failed, ok := err.(*Invalid); ok && failed.field == "abandon" && request.Abandon {
-			// At an older proxy, a plain attempt also replaces the lease of an earlier one.
-			request.Abandon = false
-			err = try(via)
-		}
 		if isHeldByCopy(err) {
 			err = try(via)
 		}

@@ -71,8 +71,8 @@ func TestLongAtMostEveryFallsBackToAHold(t *testing.T) {
 	})
 }
 
-func TestRejectedHoldExplainsTheRemedy(t *testing.T) {
-	for field, want := range map[string]string{"mode": "bad ttl; ", "holdFor": "upgrade the proxies", "hold_for": "bad hold_for", "ttl": "bad ttl"} {
+func TestRejectedHoldIsNotRetried(t *testing.T) {
+	for field, want := range map[string]string{"hold_for": "bad hold_for", "ttl": "bad ttl"} {
 		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 			proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
 				if request.text("mode") == modeHold {
@@ -102,32 +102,8 @@ func TestLongWaitIsSplitWithoutPauses(t *testing.T) {
 	})
 }
 
-func TestLongWaitOmitsWaitedForAnOlderProxy(t *testing.T) {
-	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
-		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
-			if request.fields["waited"] != nil {
-				return rejects("waited")
-			}
-			return staysContended(request)
-		})
-		_, _, err := client.Lock(context.Background(), "a", Options{Wait: time.Minute})
-		expectEqual(t, "contended", errors.As(err, new(*Contended)), true)
-		expectEqual(t, "elapsed", now(), time.Minute)
-		expectEqual(t, "requests", len(proxy.requests("Acquire")), 8)
-	})
-}
-
-func TestFurtherWaitIsSentUnlessZeroOrRejected(t *testing.T) {
+func TestFurtherWaitIsSentUnlessZero(t *testing.T) {
 	grantsAtOnce := func(recordedRequest) http.HandlerFunc { return grants("10s", "0s") }
-	olderProxy := func(request recordedRequest) http.HandlerFunc {
-		switch {
-		case request.fields["furtherWait"] != nil:
-			return rejects("furtherWait")
-		case request.at > 0:
-			return respondWith(http.StatusServiceUnavailable, `{"code": "unavailable"}`)
-		}
-		return staysContended(request)
-	}
 	for _, test := range []struct {
 		wait    time.Duration
 		respond func(recordedRequest) http.HandlerFunc
@@ -137,8 +113,6 @@ func TestFurtherWaitIsSentUnlessZeroOrRejected(t *testing.T) {
 		{trialWait, staysContended, "[<nil>]"},
 		{25 * time.Second, staysContended, "[23.500000000s 13.500000000s 3.500000000s <nil>]"},
 		{Forever, grantsAtOnce, "[315360000.000000000s]"},
-		// The last request goes to the second proxy.
-		{90 * time.Second, olderProxy, "[88.500000000s <nil> <nil> 78.500000000s]"},
 	} {
 		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
 			first.onAcquire(test.respond)
@@ -155,29 +129,24 @@ func TestFurtherWaitIsSentUnlessZeroOrRejected(t *testing.T) {
 
 // The in-memory connections cannot be half-closed, like a load balancer that hides the disconnect.
 func TestCanceledWaitIsAbandoned(t *testing.T) {
-	for _, isOlderProxy := range []bool{false, true} {
-		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
-			proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
-				switch {
-				case request.duration("wait") > 0:
-					return hangs
-				case isOlderProxy && request.fields["abandon"] != nil:
-					return rejects("abandon")
-				}
-				return grants("60s", "0s")
-			})
-			lockAndCancel(t, client)
-			time.Sleep(5 * time.Second)
-			waiting, abandon := proxy.requests("Acquire")[0], proxy.requests("Acquire")[1]
-			expectEqual(t, "abandon time", abandon.at, 2*time.Second)
-			expectEqual(t, "fields", fmt.Sprint(abandon.fields["abandon"], abandon.fields["attempt"], abandon.fields["wait"]), "true 2 <nil>")
-			expectEqual(t, "has furtherWait", abandon.fields["furtherWait"] != nil, false)
-			for _, field := range []string{"name", "moreNames", "mode", "requestId"} {
-				expectEqual(t, field, fmt.Sprint(abandon.fields[field]), fmt.Sprint(waiting.fields[field]))
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
+			if request.duration("wait") > 0 {
+				return hangs
 			}
-			expectEqual(t, "releases", len(proxy.requests("Release")), 1)
+			return grants("60s", "0s")
 		})
-	}
+		lockAndCancel(t, client)
+		time.Sleep(5 * time.Second)
+		waiting, abandon := proxy.requests("Acquire")[0], proxy.requests("Acquire")[1]
+		expectEqual(t, "abandon time", abandon.at, 2*time.Second)
+		expectEqual(t, "fields", fmt.Sprint(abandon.fields["abandon"], abandon.fields["attempt"], abandon.fields["wait"]), "true 2 <nil>")
+		expectEqual(t, "has furtherWait", abandon.fields["furtherWait"] != nil, false)
+		for _, field := range []string{"name", "moreNames", "mode", "requestId"} {
+			expectEqual(t, field, fmt.Sprint(abandon.fields[field]), fmt.Sprint(waiting.fields[field]))
+		}
+		expectEqual(t, "releases", len(proxy.requests("Release")), 1)
+	})
 }
 
 const heldByCopy = `{"contended": {"heldBySameRequest": true}}`

@@ -134,8 +134,8 @@ func (p *proxy) resultCountError(method string, got, want int, entries string) e
 	return p.unavailable(fmt.Sprintf("the %s response has %d results for %d %s", path.Base(method), got, want, entries))
 }
 
-// isBatchRejection reports whether a response comes from an older proxy, or from a gateway that does
-// not forward the request.
+// isBatchRejection reports whether a response comes from a gateway that does not forward the
+// request.
 func isBatchRejection(status int, err error) bool {
 	if failed, ok := err.(*Invalid); ok && failed.mixedPrefixes != "" {
 		return false

@@ -34,9 +34,8 @@ type acquireRequest struct {
 	Reason    string       `json:"reason,omitempty"`
 	Token     string       `json:"token,omitempty"`
 	// RequestID is secret, as is the LockID of other messages.
-	RequestID []byte `json:"requestId"`
-	Attempt   int32  `json:"attempt"`
-	// Older proxies reject the fields below as unknown.
+	RequestID   []byte       `json:"requestId"`
+	Attempt     int32        `json:"attempt"`
 	HoldFor     jsonDuration `json:"holdFor,omitempty"`
 	Waited      jsonDuration `json:"waited,omitempty"`
 	FurtherWait jsonDuration `json:"furtherWait,omitempty"`

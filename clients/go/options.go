@@ -94,7 +94,6 @@ func (o Options) mode() string {
 		return "LOCK_MODE_SHARED"
 	}
 	if len(o.And) > 0 || o.Subtree || o.storedFor() > 0 {
-		// Old proxies would silently ignore these options, but they reject this mode.
 		return "LOCK_MODE_ALL"
 	}
 	return ""

@@ -59,13 +59,12 @@ module Redlockd
     request = { name:, ttl: "#{ttl}s", owner: "#{Socket.gethostname}:#{Process.pid}", requestId: SecureRandom.base64(16), attempt: 0 }
     started = now
     deadline = started + wait
-    sends_waited = true
     retried_copy = false
     loop do
       response, sent = proxies.call("Acquire", deadline + RETRY_TIMEOUT, wait_deadline: deadline) do |remaining|
         request.merge!(wait: format("%.3fs", remaining), attempt: request[:attempt] + 1)
         # `waited` keeps the queue position across the requests of a long wait.
-        sends_waited && request[:attempt] > 1 && remaining >= 0.001 ? request.merge(waited: format("%.3fs", now - started)) : request
+        request[:attempt] > 1 && remaining >= 0.001 ? request.merge(waited: format("%.3fs", now - started)) : request
       end
       return response["granted"], sent if response["granted"]
 
@@ -78,11 +77,6 @@ module Redlockd
 
       # Pause only if the proxy did not queue the request.
       sleep 0.1 if now - sent < 1
-    rescue Refused => error
-      # Older proxies reject `waited` as an unknown field.
-      raise unless sends_waited && error.message.start_with?('"waited')
-
-      sends_waited = false
     end
   end
   private_class_method :acquire

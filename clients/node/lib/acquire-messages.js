@@ -19,7 +19,6 @@ export const newRequestId = () => randomId("base64");
  */
 export function firstRequest(spec, requestId) {
   const { name, and, subtree, shared, owner, reason, ttl, firstTtl, atMostEvery, slots, notice } = spec;
-  // Old proxies would silently ignore these options, but they reject this mode.
   const exclusiveMode = and?.length || subtree || (atMostEvery > 0 && !spec.isFixed) ? "LOCK_MODE_ALL" : undefined;
   /** @type {Message} */
   const message = {

@@ -38,12 +38,10 @@ test("a period beyond the maximum TTL becomes a long hold", async () => {
   assert.equal(sim.calls("Release")[0].message.keepFor, "3023999.000s");
 });
 
-for (const [field, message] of [["holdFor", /^ttl: too long; upgrade/], ["mode", /^ttl: too long; upgrade/], ["hold_for", /^hold_for: /]]) {
-  test(`a long hold that is rejected for ${field} fails with ${message}`, async () => {
-    await assert.rejects(acquire({ atMostEvery: DAY }, { Acquire: limitTtl(() => invalidField(field)) }), { name: "Invalid", message });
-    assert.equal(sim.calls("Acquire").length, 2);
-  });
-}
+test("a rejected long hold is not retried", async () => {
+  await assert.rejects(acquire({ atMostEvery: DAY }, { Acquire: limitTtl(() => invalidField("hold_for")) }), { name: "Invalid", message: /^hold_for: / });
+  assert.equal(sim.calls("Acquire").length, 2);
+});
 
 test("a contended error shows the reason and the end of a hold", async () => {
   const Acquire = () => ({ contended: { owner: "ops", reason: "release freeze", holdLeft: "3600s" } });
@@ -65,22 +63,11 @@ test("a waiter stays at its proxy when another call fails over", async () => {
   assert.deepEqual(["Get", "Acquire"].map((method) => sim.calls(method).map(({ proxy }) => proxy)), [[0, 1], [0, 0, 0]]);
 });
 
-test("a wait continues without `waited` at a proxy that rejects it", async () => {
-  const Acquire = (message) => (message.waited ? invalidField("waited") : timeOut(message));
-  await assert.rejects(acquire({ wait: 25_000 }, { Acquire }), { name: "Contended" });
-  assert.deepEqual(sim.times("Acquire"), [0, 10_000, 10_000, 20_000]);
-});
-
-const olderProxy = (message) => {
-  if (message.furtherWait) return invalidField("furtherWait");
-  return sim.now < 1_500 ? timeOut(message) : refused(503, "unavailable");
-};
 for (const [name, wait, Acquire, expected] of [
   ["is omitted without a wait", 0, () => granted(), [undefined]],
   ["is omitted if one request covers the wait", 1_500, () => granted(), [undefined]],
   ["is the rest of a long wait", 25_000, (message) => (message.attempt < 3 ? timeOut(message) : granted()), ["23.500s", "13.500s", "3.500s"]],
   ["is ten years for an unlimited wait", Infinity, () => granted(), ["315360000.000s"]],
-  ["is omitted after a rejection, until the proxy fails", 90_000, olderProxy, ["88.500s", undefined, undefined, "78.500s"]],
 ]) {
   test(`\`furtherWait\` ${name}`, async () => {
     await acquire({ wait }, { Acquire }, {});
@@ -124,11 +111,11 @@ test("a request whose copy always holds the lock is retried once, and so is its 
   assert.deepEqual(sent("abandon"), [undefined, undefined, true, true]);
 });
 
-test("with an older proxy, a grant at the end of a cancelled wait is released", async () => {
+test("a grant that arrives after the abandon request is released", async () => {
   const late = () => sim.sleep(9_000).then(() => granted({ lockId: "rl1_late" }));
-  await cancelled({}, { Acquire: ({ abandon, wait }) => (abandon ? invalidField("abandon") : wait ? late() : { contended: {} }) });
+  await cancelled({}, { Acquire: ({ abandon }) => (abandon ? { contended: {} } : late()) });
   await sim.advance(25_000);
-  assert.deepEqual([sent("abandon"), releasedIds()], [[undefined, true, undefined], ["rl1_late"]]);
+  assert.deepEqual([sent("abandon"), releasedIds()], [[undefined, true], ["rl1_late"]]);
 });
 
 test("an acquire that gives up abandons only the attempts with an unknown result", async () => {

@@ -143,7 +143,6 @@ class LockRequest:
     def _mode(self) -> str | None:
         if self.shared:
             return "LOCK_MODE_SHARED"
-        # Old proxies would silently ignore these options, but they reject this mode.
         return "LOCK_MODE_ALL" if self.and_ or self.subtree or self.at_most_every is not None else None
 
 

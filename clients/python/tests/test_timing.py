@@ -308,22 +308,13 @@ class LongWaits(TimingTestCase):
         self.assertEqual(slices, [(1, 1.5, 0), (2, 10, 1.5), (3, 10, 11.5), (4, 3.5, 21.5)])
         self.assertEqual(len({each["requestId"] for each in requests}), 1)
 
-    def test_waited_is_omitted_for_an_older_proxy(self) -> None:
-        self.first["Acquire"] = [TRIAL, rejected("waited"), (0, GRANTED)]
-        self.acquire(wait=60)
-        self.assertEqual(["waited" in each for each in self.messages("Acquire")], [False, True, False])
-        self.assertEqual(self.times("first", "Acquire"), [0, 1.5, 1.5])
-
-    def test_further_wait_is_sent_unless_it_is_zero_or_the_proxy_rejects_it(self) -> None:
+    def test_further_wait_is_sent_unless_it_is_zero(self) -> None:
         timeout, granted = (10, CONTENDED), (0, GRANTED)
-        slow_rejection = 1, rejected("furtherWait")[1]
         cases: list[tuple[float, list[Reply], list[tuple[str | None, float]]]] = [
             (0, [granted], [(None, 0)]),
             (1.5, [granted], [(None, 0)]),
             (20, [TRIAL, timeout, granted], [("18.500000s", 0), ("8.500000s", 1.5), (None, 11.5)]),
             (math.inf, [granted], [("315360000.000000s", 0)]),
-            # The last request goes to the second proxy.
-            (90, [slow_rejection, TRIAL, NO_QUORUM], [("88.500000s", 0), (None, 1), (None, 2.5), ("77.500000s", 2.5)]),
         ]
         # The leases of earlier cases are still renewed.
         self.first["RenewBatch"] = self.second["RenewBatch"] = 0, {"code": "unimplemented"}
@@ -351,12 +342,6 @@ class LongHolds(TimingTestCase):
         self.engine.release_in_background(state)
         self.advance(0.1)
         self.assertEqual(self.messages("Release")[0]["keepFor"], "3023990.000000s")
-
-    def test_older_proxy_gets_the_advice_to_upgrade(self) -> None:
-        for refusal in (rejected("holdFor"), rejected("mode", "the value must be one of LOCK_MODE_ALL")):
-            self.first["Acquire"] = [rejected("ttl", "too long"), refusal]
-            with self.assertRaisesRegex(Invalid, "ttl: too long; .*upgrade the proxies"):
-                self.acquire(at_most_every=3_600)
 
     def test_other_errors_are_unchanged(self) -> None:
         self.first["Acquire"] = [rejected("ttl", "too long"), rejected("hold_for", "above max_hold")]
@@ -402,10 +387,10 @@ class Cancellation(TimingTestCase):
         self.advance(30)
         self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, False, True, True])
 
-    def test_late_grant_of_an_older_proxy_is_released(self) -> None:
-        self.cancel_after_one_second((3, GRANTED), rejected("abandon"), (0, CONTENDED))
+    def test_grant_after_the_abandon_request_is_released(self) -> None:
+        self.cancel_after_one_second((3, GRANTED), (0, CONTENDED))
         self.advance(30)
-        self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, True, False])
+        self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, True])
         self.assertEqual(self.times("first", "Release"), [3])
 
     def test_close_sends_the_abandon_request_at_once(self) -> None:

@@ -66,7 +66,7 @@ final class Proxy {
     }
   }
 
-  /** The error of a RenewBatch call that an older proxy or a gateway does not accept. */
+  /** The error of a RenewBatch call that a gateway does not accept. */
   static final class BatchRejectedException extends RuntimeException {
     private static final long serialVersionUID = 1;
   }

@@ -247,15 +247,6 @@ class ProtocolTest {
   }
 
   @Test
-  void longHoldAtOlderProxyAdvisesAnUpgrade() {
-    first.reject =
-        request -> ScriptedProxy.invalid(((AcquireRequest) request).hasHoldFor() ? "mode" : "ttl");
-    assertThatThrownBy(() -> client.lock("a", LONG.atMostEvery(Duration.ofHours(1))))
-        .isInstanceOf(InvalidException.class)
-        .hasMessageContainingAll("ttl: out of range", "upgrade the proxies");
-  }
-
-  @Test
   void renewalsContinueDespiteHangingProxyAndBlockedHook() throws Exception {
     CountDownLatch hookCalled = new CountDownLatch(1);
     Semaphore hookMayReturn = new Semaphore(0);
