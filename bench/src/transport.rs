@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use http::uri::{Authority, Scheme};
 use http::{HeaderValue, Uri};
-use redlockd::client::address::{Calls, ConnectError, Credentials, Proxy, reason};
-use redlockd_cli::connect_error;
+use redlockd::client::address::{Calls, Credentials, Proxy};
+use redlockd::client::connection::OpenError;
+use redlockd_cli::{CliError, connect_error};
 use redlockd_cluster::tls::nodes::{NodeTls, TlsFiles};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -90,8 +91,7 @@ impl ServerAddress {
     pub async fn channel(&self) -> Result<Calls, Error> {
         let endpoint = self.proxy.endpoint()?.connect_timeout(CONNECT_TIMEOUT);
         let channel = endpoint.connect().await.map_err(|error| {
-            let error = ConnectError::Unreachable(format!("{self}: {}", reason(&error)));
-            connect_error(error).to_string()
+            CliError::from(OpenError::default().and(self, OpenError::of(&error))).to_string()
         })?;
         Ok(self.proxy.calls(channel)?)
     }

@@ -17,12 +17,13 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::{CliError, ClientArgs, ExitCode};
-use crate::client_args::{OutputFormat, REQUEST_TIMEOUT, Retry};
+use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::error::unexpected_response;
 use crate::hold_lookup;
 use crate::json::{JsonObject, millis};
 use crate::lock_args::LockArgs;
 use crate::output::{self, WriteOutcome};
+use crate::retry::Retry;
 use crate::wait_notice::{self, AwaitedLock};
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::holder::{hold_terms, other_holders, owner_label};
@@ -200,7 +201,7 @@ impl SlicedAcquire {
         let mut has_retried_copy = false;
 
         loop {
-            let retry = Retry { wait: self.time_left(), is_quiet };
+            let retry = Retry::Wait { wait: self.time_left(), is_quiet };
             let (proxy, response) = client
                 .call_from(self.proxy, retry, WAIT_SLICE + REQUEST_TIMEOUT, async |calls| {
                     let response = LockServiceClient::new(calls).acquire(self.next_attempt()).await;
@@ -231,7 +232,7 @@ impl SlicedAcquire {
 
     /// Releases the lock if an earlier attempt holds it. If that fails too, the lock expires.
     async fn abandon(&mut self, client: &ClientArgs) {
-        let retry = Retry { wait: ABANDON_TIMEOUT, is_quiet: true };
+        let retry = Retry::Wait { wait: ABANDON_TIMEOUT, is_quiet: true };
 
         for _ in 0..MAX_ABANDON_ROUNDS {
             let result = client

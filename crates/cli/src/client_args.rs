@@ -6,17 +6,16 @@ use clap::{Args, ValueEnum};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use redlock_client::address::{Calls, ConnectError, Proxy};
-use redlock_client::connection::{self, OnClose};
+use redlock_client::address::{Calls, Proxy};
+use redlock_client::connection::{self, OnClose, OpenError};
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{ReleaseOutcome, ReleaseRequest, ReleaseResponse};
-use redlock_types::clock;
 use tonic::{Response, Status};
 
 use crate::error::{CliError, ExitCode, is_unanswered};
 use crate::json::JsonObject;
-use crate::outage_notice::OutageNotice;
 use crate::output::{self, WriteOutcome};
+use crate::retry::{Attempt, Retry, call_in_turn};
 use crate::server_options::ServerOptions;
 
 /// Time allowed for a proxy to answer a request. Any time spent waiting for a lock is added to it.
@@ -39,46 +38,12 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
-/// Delay between connection attempts while no proxy is reachable.
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The length from which a failed round of calls counts as an outage from its start.
-///
-/// A proxy reports that it has no quorum only when a request's wait ends. A shorter round may have
-/// been an ordinary wait that a restart of the proxy has interrupted.
-const LONG_ROUND: Duration = Duration::from_secs(10);
-
-/// How a call is repeated while no proxy can serve it.
-#[derive(Clone, Copy)]
-pub(crate) struct Retry {
-    /// The time after which the call fails.
-    pub(crate) wait: Duration,
-    /// Whether a lasting outage goes unreported until then.
-    pub(crate) is_quiet: bool,
-}
-
-impl Retry {
-    pub(crate) const NEVER: Self = Self { wait: Duration::ZERO, is_quiet: true };
-}
-
-/// The limits of a call at one proxy.
-#[derive(Clone, Copy)]
-struct Attempt {
-    timeout: Duration,
-    on_close: OnClose,
-}
-
 impl ClientArgs {
-    /// Builds the error for a round in which no proxy was reached.
-    fn unreachable(&self, failures: &[String]) -> CliError {
-        self.servers.connect_error(ConnectError::Unreachable(failures.join("; ")))
-    }
-
     /// Connects to all proxies concurrently. Returns each address with its connection or error.
     pub(crate) async fn connect_all(
         &self,
         timeout: Duration,
-    ) -> Result<Vec<(String, Result<Calls, String>)>, CliError> {
+    ) -> Result<Vec<(String, Result<Calls, OpenError>)>, CliError> {
         if let Some(error) = self.servers.credential_error() {
             return Err(error);
         }
@@ -89,31 +54,10 @@ impl ClientArgs {
         Ok(join_all(connections).await)
     }
 
-    /// Connects to the first reachable proxy, retrying for up to `wait`. `timeout` applies to every
-    /// call on the connection.
-    pub(crate) async fn connect(
-        &self,
-        wait: Duration,
-        timeout: Duration,
-    ) -> Result<Calls, CliError> {
-        let proxies = self.servers.proxies()?;
-        connection::prefetch_fallbacks(&proxies);
-        let ends = clock::now().checked_add(wait);
-
-        loop {
-            let mut failures = Vec::new();
-            for proxy in &proxies {
-                match calls(proxy, timeout).await {
-                    Ok(calls) => return Ok(calls),
-                    Err(why) => failures.push(format!("{proxy}: {why}")),
-                }
-            }
-
-            if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
-                return Err(self.unreachable(&failures));
-            }
-            tokio::time::sleep(RECONNECT_INTERVAL).await;
-        }
+    /// Connects to the first reachable proxy. `timeout` applies to every call on the connection.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Calls, CliError> {
+        let keep = async |calls| Ok(Response::new(calls));
+        Ok(self.call_from(0, Retry::Never, timeout, keep).await?.1)
     }
 
     /// Sends a unary gRPC call to the first proxy that can serve it. Skips any proxy that has no
@@ -122,7 +66,7 @@ impl ClientArgs {
         &self,
         call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
     ) -> Result<T, CliError> {
-        let (_, response) = self.call_from(0, Retry::NEVER, REQUEST_TIMEOUT, call).await?;
+        let (_, response) = self.call_from(0, Retry::Never, REQUEST_TIMEOUT, call).await?;
         Ok(response)
     }
 
@@ -136,7 +80,8 @@ impl ClientArgs {
         timeout: Duration,
         call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
     ) -> Result<(usize, T), CliError> {
-        self.call_in_turn(first, retry, Attempt { timeout, on_close: OnClose::Reset }, call).await
+        let attempt = Attempt { timeout, on_close: OnClose::Reset };
+        call_in_turn(&self.servers, first, retry, attempt, call).await
     }
 
     /// Sends a release like [`Self::call`].
@@ -144,7 +89,7 @@ impl ClientArgs {
         &self,
         request: ReleaseRequest,
     ) -> Result<ReleaseResponse, CliError> {
-        self.release_from(0, Retry::NEVER, REQUEST_TIMEOUT, request).await
+        self.release_from(0, Retry::Never, REQUEST_TIMEOUT, request).await
     }
 
     /// Sends a release like [`Self::call_from`]. Unlike other calls, it may arrive after this
@@ -167,7 +112,7 @@ impl ClientArgs {
             }
             result
         };
-        let (_, response) = self.call_in_turn(first, retry, attempt, release).await?;
+        let (_, response) = call_in_turn(&self.servers, first, retry, attempt, release).await?;
 
         match unanswered {
             // The earlier call may have released the lease, so this response shows no loss.
@@ -191,76 +136,26 @@ impl ClientArgs {
         };
         let attempts = proxies.iter().map(async |proxy| {
             let calls = calls(proxy, REQUEST_TIMEOUT).await;
-            Ok(call(calls.map_err(|why| format!("{proxy}: {why}"))?).await)
+            Ok(call(calls.map_err(|why| (proxy, why))?).await)
         });
         let results = attempts.collect::<FuturesUnordered<_>>();
         let mut results = std::pin::pin!(results.take_until(tokio::time::sleep(time_limit)));
 
-        let mut failures = Vec::<String>::new();
+        let mut failures = OpenError::default();
         let mut errors = Vec::new();
         while let Some(result) = results.next().await {
             match result {
                 Ok(Ok(response)) => return Some(Ok(response.into_inner())),
                 Ok(Err(status)) => errors.push(CliError::from(status)),
-                Err(failure) => failures.push(failure),
+                Err((proxy, why)) => failures = failures.and(proxy, why),
             }
         }
 
-        if !failures.is_empty() {
-            errors.push(self.unreachable(&failures));
+        if !failures.text.is_empty() {
+            errors.push(self.servers.connect_error(failures));
         }
         // A denial or a rate limit shows that there is no outage.
         errors.into_iter().min_by_key(|error| error.code == ExitCode::UNAVAILABLE).map(Err)
-    }
-
-    async fn call_in_turn<T>(
-        &self,
-        first: usize,
-        retry: Retry,
-        attempt: Attempt,
-        mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
-    ) -> Result<(usize, T), CliError> {
-        let proxies = self.servers.proxies()?;
-        connection::prefetch_fallbacks(&proxies);
-        let ends = clock::now().checked_add(retry.wait);
-        let mut notice = OutageNotice::new();
-
-        loop {
-            let round_start = clock::now();
-            let mut failures = Vec::new();
-            let mut first_refusal = None;
-            let rotated = proxies.iter().enumerate().cycle().skip(first).take(proxies.len());
-            for (index, proxy) in rotated {
-                let calls = match connection::open(proxy, attempt.timeout, attempt.on_close).await {
-                    Ok(calls) => calls,
-                    Err(why) => {
-                        failures.push(format!("{proxy}: {why}"));
-                        continue;
-                    }
-                };
-
-                match call(calls).await.map_err(CliError::from) {
-                    Ok(response) => return Ok((index, response.into_inner())),
-                    Err(error) if error.needs_another_proxy() => {
-                        first_refusal.get_or_insert(error);
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
-
-            let unreachable = || self.unreachable(&failures);
-            let error = first_refusal.unwrap_or_else(unreachable);
-            let now = clock::now();
-            if ends.is_some_and(|ends| now + RECONNECT_INTERVAL >= ends) {
-                return Err(error);
-            }
-
-            if !retry.is_quiet {
-                let since = if now - round_start >= LONG_ROUND { round_start } else { now };
-                notice.on_failure(since, format_args!("retrying until --wait ends: {error}"));
-            }
-            tokio::time::sleep(RECONNECT_INTERVAL).await;
-        }
     }
 
     pub(crate) fn try_print(
@@ -286,6 +181,6 @@ impl ClientArgs {
     }
 }
 
-async fn calls(proxy: &Proxy, timeout: Duration) -> Result<Calls, String> {
+async fn calls(proxy: &Proxy, timeout: Duration) -> Result<Calls, OpenError> {
     connection::open(proxy, timeout, OnClose::Reset).await
 }

@@ -1,8 +1,6 @@
 //! The `redlockd nodes confirm-stopped` command. After a Redis failover, an operator runs it to
 //! confirm that the old primary has stopped, so that the new one can start granting locks.
 
-use std::time::Duration;
-
 use clap::Args;
 use redlock_proto::ConfirmStoppedRequest;
 use redlock_proto::recovery_service_client::RecoveryServiceClient;
@@ -38,7 +36,7 @@ pub(crate) struct ConfirmStoppedArgs {
 pub(crate) async fn run(
     ConfirmStoppedArgs { node, group, reason, client }: ConfirmStoppedArgs,
 ) -> Result<ExitCode, CliError> {
-    let channel = client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = client.connect(REQUEST_TIMEOUT).await?;
     let result = RecoveryServiceClient::new(channel)
         .confirm_stopped(ConfirmStoppedRequest { node, group, reason })
         .await;

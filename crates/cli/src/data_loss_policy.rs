@@ -1,7 +1,5 @@
 //! The `redlockd nodes on-data-loss` command, which changes the data loss policy that the nodes store.
 
-use std::time::Duration;
-
 use clap::Args;
 use redlock_proto::SetNodesRequest;
 use redlock_proto::settings_service_client::SettingsServiceClient;
@@ -35,7 +33,7 @@ pub(crate) struct OnDataLossArgs {
 
 pub(crate) async fn run(args: OnDataLossArgs) -> Result<ExitCode, CliError> {
     let OnDataLossArgs { policy, group, reason, client } = args;
-    let channel = client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = client.connect(REQUEST_TIMEOUT).await?;
     let json = JsonObject::new().text("group", &group).text("on_data_loss", &policy);
     let text = format!("on_data_loss in effect: {policy}");
 

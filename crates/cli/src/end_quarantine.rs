@@ -1,8 +1,6 @@
 //! The `redlockd nodes end-quarantine` command, which restores locking after a majority of the
 //! nodes has restarted or lost data.
 
-use std::time::Duration;
-
 use clap::Args;
 use redlock_proto::EndQuarantineRequest;
 use redlock_proto::quarantine_service_client::QuarantineServiceClient;
@@ -35,7 +33,7 @@ pub(crate) struct EndQuarantineArgs {
 pub(crate) async fn run(
     EndQuarantineArgs { group, reason, client }: EndQuarantineArgs,
 ) -> Result<ExitCode, CliError> {
-    let channel = client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = client.connect(REQUEST_TIMEOUT).await?;
     let request = EndQuarantineRequest { group: group.clone(), reason };
     let result = QuarantineServiceClient::new(channel).end_quarantine(request).await;
     let nodes = result?.into_inner().resumed_nodes;

@@ -81,7 +81,7 @@ pub async fn run(args: GroupsArgs) -> Result<ExitCode, CliError> {
         return move_names(args).await;
     }
 
-    let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = args.client.connect(REQUEST_TIMEOUT).await?;
     let response =
         OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
 
@@ -96,7 +96,7 @@ pub async fn run(args: GroupsArgs) -> Result<ExitCode, CliError> {
 }
 
 async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
-    let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = args.client.connect(REQUEST_TIMEOUT).await?;
     let mut client = OperatorServiceClient::new(channel);
 
     let MoveArgs { prefix, group, reason, force, .. } = args;

@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use redlock_client::address::Calls;
+use redlock_client::connection::OpenError;
 use redlock_proto::history_request::Scope;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{HistoryEvent, HistoryEventKind, HistoryRequest, HistoryResponse, duration};
@@ -147,10 +148,10 @@ pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
 }
 
 async fn fetch_history(
-    calls: Result<Calls, String>,
+    calls: Result<Calls, OpenError>,
     request: HistoryRequest,
 ) -> Result<ProxyHistory, CliError> {
-    let calls = calls.map_err(|text| CliError::new(ExitCode::UNAVAILABLE, text))?;
+    let calls = calls.map_err(|error| CliError::new(ExitCode::UNAVAILABLE, error.text))?;
     let sent_at = clock::now();
     let response = OperatorServiceClient::new(calls).history(request).await?;
 

@@ -76,7 +76,7 @@ impl Listing {
 
 /// Prints the held locks, sorted by name.
 pub async fn run(args: ListArgs) -> Result<ExitCode, CliError> {
-    let calls = args.client.connect(Duration::ZERO, PAGE_TIMEOUT).await?;
+    let calls = args.client.connect(PAGE_TIMEOUT).await?;
     let mut client = LockServiceClient::new(calls.clone());
 
     let limit = args.limit.unwrap_or(u32::MAX);
@@ -123,7 +123,7 @@ pub(crate) async fn with_prefix(
     client: &ClientArgs,
     prefix: String,
 ) -> Result<Vec<HeldLock>, CliError> {
-    let mut service = LockServiceClient::new(client.connect(Duration::ZERO, PAGE_TIMEOUT).await?);
+    let mut service = LockServiceClient::new(client.connect(PAGE_TIMEOUT).await?);
     let request = ListRequest { prefix, page_size: 1_000, unordered: true, ..Default::default() };
     Ok(fetch(&mut service, request, usize::MAX).await?.locks.into_values().collect())
 }

@@ -1,7 +1,5 @@
 //! The `redlockd nodes` command, which shows the state of each Redis server as one proxy sees it.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{
@@ -62,7 +60,7 @@ pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
         None => {}
     }
 
-    let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = args.client.connect(REQUEST_TIMEOUT).await?;
     let response =
         OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
 

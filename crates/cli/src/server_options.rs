@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use redlock_client::address::{ConnectError, Credentials, Proxy};
+use redlock_client::address::{Credentials, Proxy};
+use redlock_client::connection::OpenError;
 use redlock_types::text;
 
 use crate::error::{CliError, ExitCode, connect_error};
@@ -92,8 +93,8 @@ impl ServerOptions {
     }
 
     /// Explains a failure to connect, which is not the proxies' fault if a local file is unusable.
-    pub(crate) fn connect_error(&self, error: ConnectError) -> CliError {
-        self.credential_error().unwrap_or_else(|| connect_error(error))
+    pub(crate) fn connect_error(&self, error: OpenError) -> CliError {
+        self.credential_error().unwrap_or_else(|| error.into())
     }
 
     /// Returns whether the flag or its variable names a proxy.

@@ -89,7 +89,7 @@ enum LimitsSubcommand {
 pub(crate) async fn set_nodes(
     SetNodesArgs { nodes, group, change }: SetNodesArgs,
 ) -> Result<ExitCode, CliError> {
-    let channel = change.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = change.client.connect(REQUEST_TIMEOUT).await?;
     let nodes = nodes.iter().flat_map(|list| list.split_whitespace()).map(str::to_owned).collect();
     let request = SetNodesRequest {
         nodes,
@@ -136,7 +136,7 @@ fn node_list_progress(settings: &StoredSettings, target: &[String]) -> SettingsC
 /// Runs `redlockd limits`.
 pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
     let LimitsSubcommand::Set { max_ttl, change } = args.action;
-    let channel = change.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = change.client.connect(REQUEST_TIMEOUT).await?;
     let request = SetLimitsRequest {
         max_ttl: Some(proto_duration(max_ttl)),
         dry_run: change.dry_run,
@@ -242,7 +242,7 @@ impl SettingsChangeArgs {
         let mut last_stage = String::new();
         loop {
             // The change can outlast a proxy, so connect anew for each poll.
-            let channel = self.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+            let channel = self.client.connect(REQUEST_TIMEOUT).await?;
             let groups = OperatorServiceClient::new(channel)
                 .list_nodes(ListNodesRequest {})
                 .await?

@@ -1,7 +1,5 @@
 //! The `redlockd waits` command, which shows wait queues and deadlocks.
 
-use std::time::Duration;
-
 use clap::{Args, value_parser};
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{Deadlock, DeadlockMember, ListWaitsRequest, Waiter, WaitingLine};
@@ -37,7 +35,7 @@ pub struct WaitsArgs {
 
 /// Prints the detected deadlocks and the wait queue of each contended lock.
 pub async fn run(args: WaitsArgs) -> Result<ExitCode, CliError> {
-    let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let channel = args.client.connect(REQUEST_TIMEOUT).await?;
     let request = ListWaitsRequest { prefix: args.prefix, limit: args.limit };
     let response = OperatorServiceClient::new(channel).list_waits(request).await?.into_inner();
 

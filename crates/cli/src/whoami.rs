@@ -1,7 +1,5 @@
 //! The `redlockd whoami` command, which shows the client's identity and permissions.
 
-use std::time::Duration;
-
 use clap::Args;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{WhoAmIRequest, WhoAmIResponse};
@@ -19,7 +17,7 @@ pub struct WhoAmIArgs {
 
 /// Prints the identity and permissions that the proxy assigns to this client's credentials.
 pub async fn run(args: WhoAmIArgs) -> Result<ExitCode, CliError> {
-    let calls = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let calls = args.client.connect(REQUEST_TIMEOUT).await?;
     let me = OperatorServiceClient::new(calls).who_am_i(WhoAmIRequest {}).await?.into_inner();
     args.client.try_print(identity_json(&me), || identity_text(&me))?;
     Ok(if me.unknown.is_empty() { ExitCode::DONE } else { ExitCode::NOT_ALLOWED })

@@ -1,27 +1,4 @@
-//! Decodes facts that the released protocol and `ConnectError` carry only as text.
-
-use redlock_types::tls_error::TlsProblem;
-
-use crate::address::ConnectError;
-
-/// The error of a session's channel when it tries to reconnect.
-pub(crate) const CONNECTION_LOST: &str = "the session's connection was lost";
-
-impl ConnectError {
-    /// Returns the TLS error of any of the proxies.
-    #[doc(hidden)]
-    pub fn tls_problem(&self) -> Option<TlsProblem> {
-        let Self::Unreachable(errors) = self else { return None };
-        TlsProblem::decode(errors)
-    }
-
-    /// Returns whether a server has accepted the connection and then closed it.
-    #[doc(hidden)]
-    pub fn is_closed_by_server(&self) -> bool {
-        let Self::Unreachable(errors) = self else { return false };
-        errors.contains("reset by peer") || errors.contains(CONNECTION_LOST)
-    }
-}
+//! Decodes facts that a proxy sends only as text.
 
 /// Returns whether a proxy's message rejects the request field `ttl`.
 ///

@@ -50,7 +50,7 @@ pub async fn run(args: TopArgs) -> Result<ExitCode, CliError> {
         ));
     }
 
-    let calls = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let calls = args.client.connect(REQUEST_TIMEOUT).await?;
     let is_terminal = std::io::stdout().is_terminal();
     let in_colour = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
 
@@ -120,7 +120,7 @@ async fn show_until_quit(
             Err(error) => {
                 failure = Some(error);
                 // Reconnect to whichever configured proxy is reachable.
-                let connect = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT);
+                let connect = args.client.connect(REQUEST_TIMEOUT);
                 let Some(connected) = screen.unless_quit(connect).await else { return Ok(()) };
                 if let Ok(new) = connected {
                     calls = new;
