@@ -3528,6 +3528,9 @@ pub struct OverviewRequest {
     /// Host to filter by, as in `ListRequest.host`. Default: all hosts.
     #[prost(string, tag = "3")]
     pub host: ::prost::alloc::string::String,
+    /// Whether to return only `activity` and `proxy`, without scanning the nodes.
+    #[prost(bool, tag = "4")]
+    pub activity_only: bool,
 }
 /// Summary of readiness and held locks. Available to any caller that may see at least one name with
 /// the requested prefix. The call fails with RESOURCE_EXHAUSTED if this proxy is already maintaining
@@ -3603,6 +3606,48 @@ pub struct OverviewResponse {
     /// the reasons can change.
     #[prost(message, repeated, tag = "20")]
     pub outages: ::prost::alloc::vec::Vec<Outage>,
+    /// Busiest locks and callers at this proxy. Absent before version 0.2.0.
+    #[prost(message, optional, tag = "21")]
+    pub activity: ::core::option::Option<RecentActivity>,
+}
+/// The busiest locks and callers at one proxy in the last 60 to 70 seconds. Counts are lower bounds
+/// if more than 1,024 names or callers occur within ten seconds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecentActivity {
+    /// Up to 20 locks with the most refusals, in descending order. Limited to the requested prefix and
+    /// to the locks that this caller may see. The `owner` and `host` filters do not apply.
+    #[prost(message, repeated, tag = "1")]
+    pub contended: ::prost::alloc::vec::Vec<ContendedLock>,
+    /// Up to 20 callers, in descending order of rejections and then of requests. No filter applies.
+    #[prost(message, repeated, tag = "2")]
+    pub callers: ::prost::alloc::vec::Vec<CallerActivity>,
+    /// Whether `callers` is limited to this caller's identity, which lacks the `operate` permission.
+    #[prost(bool, tag = "3")]
+    pub own_identity_only: bool,
+}
+/// Number of acquires that one lock has refused.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ContendedLock {
+    /// Name of the lock or semaphore. For a request with several names or a path, the blocking name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Number of acquires that ended as `contended`, with or without a wait.
+    #[prost(uint64, tag = "2")]
+    pub refusals: u64,
+}
+/// Number of requests from one caller.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallerActivity {
+    /// The caller's identity in the access file. Without one, its IP address, or `uid N` on the Unix
+    /// socket.
+    #[prost(string, tag = "1")]
+    pub caller: ::prost::alloc::string::String,
+    /// Number of completed requests, including rejected ones. Each call in a batch or session counts.
+    #[prost(uint64, tag = "2")]
+    pub requests: u64,
+    /// Number of requests that failed with RESOURCE_EXHAUSTED, for example at a rate limit.
+    #[prost(uint64, tag = "3")]
+    pub rejections: u64,
 }
 /// A lease that has not been renewed and may expire soon.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4280,8 +4325,8 @@ pub mod operator_service_client {
         /// Returns recent lock events that this proxy handled. Query every proxy for a complete history.
         /// Does not contact the nodes.
         ///
-        /// The proxy stores the last 16 events per name for up to 4,096 names. The history is lost on
-        /// restart.
+        /// The proxy stores 16 events per name for up to 4,096 names. Routine events do not displace a
+        /// name's last 8 revocations and losses. The history is lost on restart.
         pub async fn history(
             &mut self,
             request: impl tonic::IntoRequest<super::HistoryRequest>,
@@ -4426,8 +4471,8 @@ pub mod operator_service_server {
         /// Returns recent lock events that this proxy handled. Query every proxy for a complete history.
         /// Does not contact the nodes.
         ///
-        /// The proxy stores the last 16 events per name for up to 4,096 names. The history is lost on
-        /// restart.
+        /// The proxy stores 16 events per name for up to 4,096 names. Routine events do not displace a
+        /// name's last 8 revocations and losses. The history is lost on restart.
         async fn history(
             &self,
             request: tonic::Request<super::HistoryRequest>,

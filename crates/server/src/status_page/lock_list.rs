@@ -30,7 +30,7 @@ pub(super) fn render(
     }
 }
 
-fn heading(head: &mut HtmlBuilder, OverviewRequest { prefix, owner, host }: &OverviewRequest) {
+fn heading(head: &mut HtmlBuilder, OverviewRequest { prefix, owner, host, .. }: &OverviewRequest) {
     let is_by_owner = prefix.is_empty() && !owner.is_empty();
     if !is_by_owner {
         head.text("Locks");
@@ -45,7 +45,10 @@ fn heading(head: &mut HtmlBuilder, OverviewRequest { prefix, owner, host }: &Ove
     }
 }
 
-fn filter_form(page: &mut HtmlBuilder, OverviewRequest { prefix, owner, host }: &OverviewRequest) {
+fn filter_form(
+    page: &mut HtmlBuilder,
+    OverviewRequest { prefix, owner, host, .. }: &OverviewRequest,
+) {
     page.tag("form", &[("action", &"./locks"), ("class", &"filters")], |form| {
         for (text, name, value) in
             [("Name prefix", "prefix", prefix), ("Owner", "owner", owner), ("Host", "host", host)]
@@ -68,6 +71,6 @@ fn filter_form(page: &mut HtmlBuilder, OverviewRequest { prefix, owner, host }: 
 }
 
 /// Returns the URL of the JSON version of a lock list.
-pub(super) fn json_url(OverviewRequest { prefix, owner, host }: &OverviewRequest) -> String {
+pub(super) fn json_url(OverviewRequest { prefix, owner, host, .. }: &OverviewRequest) -> String {
     address("./locks.json", &[("prefix", prefix), ("owner", owner), ("host", host)])
 }
