@@ -255,6 +255,8 @@ fn notes(node: &NodeStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::test_support::{assert_json, ms};
 
