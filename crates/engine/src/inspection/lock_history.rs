@@ -1,7 +1,8 @@
 //! The recent events of one lock, kept for troubleshooting.
 //!
 //! Each lock has its own bounded history, so a busy lock does not evict the events of others.
-//! Consecutive refusals are merged, so that they do not evict the holder's events.
+//! Consecutive refusals are merged, so that they do not evict the holder's events. Up to half of the
+//! events are reserved for revocations and losses, which a busy lock would evict within seconds.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -75,6 +76,10 @@ impl LockActivity {
         );
         !is_routine || self.lasted >= Self::NOTABLE_DURATION
     }
+
+    fn is_revocation_or_loss(&self) -> bool {
+        matches!(self.kind, LockActivityKind::Revoked | LockActivityKind::Lost)
+    }
 }
 
 /// The most recent events of one lock, in the order in which they were recorded.
@@ -93,8 +98,8 @@ impl RecentLockEvents {
         Self { events: VecDeque::new(), since }
     }
 
-    /// Records an event unless it is redundant. Merges consecutive refusals, and evicts the oldest
-    /// event if the history is full.
+    /// Records an event unless it is redundant. Merges consecutive refusals, and evicts an event if
+    /// the history is full.
     pub fn add(&mut self, event: LockActivity) {
         if self.is_redundant(&event) {
             return;
@@ -109,11 +114,24 @@ impl RecentLockEvents {
         }
 
         if self.events.len() == Self::MAX_EVENTS
-            && let Some(evicted) = self.events.pop_front()
+            && let Some(evicted) = self.evict()
         {
             self.since = self.since.max(evicted.at);
         }
         self.events.push_back(event);
+    }
+
+    /// Removes the oldest event that is not one of the latest revocations and losses.
+    fn evict(&mut self) -> Option<LockActivity> {
+        let is_reserved = LockActivity::is_revocation_or_loss;
+        if !is_reserved(self.events.front()?)
+            || self.events.iter().filter(|event| is_reserved(event)).count() > Self::MAX_EVENTS / 2
+        {
+            return self.events.pop_front();
+        }
+
+        let oldest_other = self.events.iter().position(|event| !is_reserved(event))?;
+        self.events.remove(oldest_other)
     }
 
     /// Sets the detail of the latest event about the lease with this value.
@@ -197,6 +215,24 @@ mod tests {
         let last = past.events().last().unwrap();
         assert_eq!((last.count, last.at), (500, CompactInstant::at(Duration::from_secs(501))));
         assert_eq!(past.complete_since(), CompactInstant::at(Duration::ZERO));
+    }
+
+    #[test]
+    fn half_of_the_events_are_reserved_for_revocations_and_losses() {
+        use LockActivityKind::{Granted, Lost, Revoked};
+        let after_100_grants = |losses: u128| {
+            let mut all = vec![(Granted, 0), (Revoked, 0)];
+            all.extend((1..=losses).map(|lease| (Lost, lease)));
+            all.extend((100..200).map(|lease| (Granted, lease)));
+            past(&all)
+        };
+
+        let few = after_100_grants(1);
+        assert_eq!(kinds(&few), [[Revoked, Lost].as_slice(), &[Granted; 14]].concat());
+        let last_evicted = CompactInstant::at(Duration::from_secs(103 - 14));
+        assert_eq!(few.complete_since(), last_evicted);
+
+        assert_eq!(kinds(&after_100_grants(30)), [[Lost; 8], [Granted; 8]].concat());
     }
 
     #[test]
