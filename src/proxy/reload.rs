@@ -96,6 +96,7 @@ pub fn audit_proxy_event(rules: &AccessRules, event: &'static str, fields: Audit
 /// Writes an `end` entry to the audit log at shutdown, and waits until the entry has been written.
 pub async fn audit_shutdown(rules: &AccessRules) {
     if let Some(audit) = &rules.audit {
+        audit.log_all_renewals().await;
         // The proxy is exiting, so a failed write cannot be retried.
         let _ = audit.log_confirmed("end", Vec::new()).await;
     }

@@ -148,6 +148,9 @@ async fn metrics(
     admin.authorize(&headers)?;
 
     admin.coordinator.observe();
+    if let Some(rules) = &admin.rules {
+        rules.publish_identity_metrics(&admin.registry);
+    }
     let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     Ok((content_type, admin.registry.render()).into_response())
 }

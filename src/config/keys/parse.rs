@@ -1,13 +1,16 @@
 //! Parsers for the values of configuration keys.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use humantime::parse_duration;
 use redlock_types::text::format_exact_duration;
+use redlockd_cluster::metrics::MAX_PREFIXES;
 use redlockd_engine::lease::validity::{DriftFactor, ceil_millis};
-use redlockd_engine::lease::{RESERVED_PREFIX, Ttl};
+use redlockd_engine::lease::{NamePrefix, RESERVED_PREFIX, Ttl};
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_engine::membership::preflight::UNSAFE_FINDINGS;
 use redlockd_engine::nodes::node_identity::{ClusterId, DataLossPolicy};
@@ -49,6 +52,13 @@ pub(in crate::config) enum InvalidValue {
          with the reserved prefix `{RESERVED_PREFIX}` or match the start of that prefix"
     )]
     KeyPrefix,
+    #[error(
+        "{0:?} is not a lock name prefix; expected the start of a name, such as orders/, with at \
+         most 512 bytes, no control characters and no `*` at its end"
+    )]
+    NamePrefix(String),
+    #[error("the list has {0} prefixes; list at most {MAX_PREFIXES}")]
+    TooManyPrefixes(usize),
     #[error("the clock drift factor must be a number from 0 to 0.1, such as 0.002")]
     DriftFactor,
     #[error("{0}")]
@@ -201,6 +211,21 @@ pub(super) fn key_prefix(prefix: &str) -> Parsed<String> {
         return Err(InvalidValue::KeyPrefix);
     }
     Ok(prefix.to_owned())
+}
+
+/// Parses lock name prefixes, and drops repeated ones.
+pub(super) fn metric_prefixes(entries: &[&str]) -> Parsed<Vec<Arc<str>>> {
+    // A pattern from the access file, such as `orders/*`, would silently match no name.
+    let is_invalid = |text: &str| text.ends_with('*') || NamePrefix::new(text).is_err();
+    if let Some(invalid) = entries.iter().copied().find(|text| is_invalid(text)) {
+        return Err(InvalidValue::NamePrefix(invalid.to_owned()));
+    }
+
+    let prefixes = BTreeSet::from_iter(entries.iter().copied());
+    if prefixes.len() > MAX_PREFIXES {
+        return Err(InvalidValue::TooManyPrefixes(prefixes.len()));
+    }
+    Ok(prefixes.into_iter().map(Arc::from).collect())
 }
 
 pub(super) fn drift_factor(text: &str) -> Parsed<DriftFactor> {

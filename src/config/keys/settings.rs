@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::lease::Ttl;
@@ -211,7 +212,7 @@ settings! {
         default: "false",
         shape: ConfigValueKind::Number,
         help: "Also write an audit entry for every lease that is granted, moved to another \
-               session, released or lost",
+               session, released or lost, or whose renewals stop",
     }
 
     NODES_URLS: Vec<String> {
@@ -469,6 +470,14 @@ settings! {
         help: "How many times in a row a released lock may pass directly to the next waiter at \
                this proxy before waiters at other proxies get a turn, 0 to 10000. After a job of \
                50 ms or more, an older waiter goes first anyway",
+    }
+
+    METRICS_PREFIXES: Vec<Arc<str>> {
+        path: "metrics.prefixes",
+        parser: Entries(parse::metric_prefixes),
+        shape: ConfigValueKind::List,
+        help: "Up to 64 lock name prefixes, such as orders/, that get their own series for \
+               acquires, waiters and the oldest lease. They are visible on /metrics",
     }
 
     OTLP_ENDPOINT: Option<String> {

@@ -63,6 +63,7 @@ impl ConfigValidator<'_> {
         let fencing = self.fencing();
 
         let limits = self.limits();
+        let metric_prefixes = self.read(&settings::METRICS_PREFIXES);
         let tracing = self.tracing();
         let log = self.log();
         let groups = self.groups(nodes.as_ref());
@@ -75,6 +76,7 @@ impl ConfigValidator<'_> {
             faces: faces?,
             access: access?,
             audit: audit?,
+            metric_prefixes: metric_prefixes?,
             threads: threads?,
             drain_delay: drain_delay?,
             drain_timeout: drain_timeout?,

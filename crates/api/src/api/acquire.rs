@@ -14,6 +14,7 @@ use super::handle::{Api, HandlerResult, RequestContext};
 use super::{acquire_options, convert};
 use crate::admission::LimitedResource;
 use crate::proto;
+use crate::telemetry::activity::is_refusal;
 
 /// Whether an acquire with `wait` may join the wait queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,17 +37,20 @@ impl Api {
     pub async fn acquire(
         &self,
         message: proto::AcquireRequest,
-        context: RequestContext,
+        mut context: RequestContext,
     ) -> Result<(proto::AcquireResponse, Option<Grant>), ApiError> {
-        self.acquire_with(message, &context, Queueing::Allowed).await
+        self.acquire_with(message, &mut context, Queueing::Allowed).await
     }
 
     pub(super) async fn acquire_with(
         &self,
         message: proto::AcquireRequest,
-        context: &RequestContext,
+        context: &mut RequestContext,
         queueing: Queueing,
     ) -> Result<(proto::AcquireResponse, Option<Grant>), ApiError> {
+        let names = std::iter::once(&message.name).chain(&message.more_names);
+        context.prefixes = self.admission.prefixes_of(names.map(String::as_str));
+
         let waits = queueing == Queueing::Allowed && has_wait(&message);
         let pool = if waits { LimitedResource::Waiters } else { LimitedResource::Requests };
         let work = pin!(self.try_acquire(message, context, queueing));
@@ -56,7 +60,7 @@ impl Api {
     async fn try_acquire(
         &self,
         message: proto::AcquireRequest,
-        &RequestContext { received, deadline, ref authorizer, ref trace }: &RequestContext,
+        &RequestContext { received, deadline, ref authorizer, ref trace, .. }: &RequestContext,
         queueing: Queueing,
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
         let validator = AcquireValidator {
@@ -68,7 +72,9 @@ impl Api {
         };
         let mut spec = validator.validate_and_authorize(message, None, received, deadline)?;
 
-        if queueing == Queueing::Forbidden && !spec.wait.is_zero() {
+        // A caller that may not queue here repeats its request as a plain call.
+        let is_repeated = queueing == Queueing::Forbidden && !spec.wait.is_zero();
+        if is_repeated {
             // A multi-key request has a queue per key, and a takeover waits for the revoked lease.
             if spec.keys.is_some()
                 || spec.caller.takes_over
@@ -85,7 +91,8 @@ impl Api {
         }
         let ttl = spec.ttl;
         let options = spec.options;
-        let requested = if spec.slots == 1 { Some(spec.name.clone()) } else { None };
+        let is_semaphore = spec.slots > 1;
+        let requested = spec.name.clone();
 
         let outcome = if spec.caller.takes_over {
             Box::pin(self.sessions.take_over_lock(spec, authorizer)).await?
@@ -108,9 +115,15 @@ impl Api {
                     convert::contended(owner, retry_after, shared_holders, position, name.as_ref());
                 contended.held_by_same_request = by_copy;
 
+                let is_one_lock = name.is_some() || !is_semaphore;
+                let blocking = name.unwrap_or(requested);
+                if !is_repeated && is_refusal(&options) {
+                    self.admission.activity().count_refusal(&blocking, self.coordinator.now());
+                }
+
                 // The blocking name can be an ancestor that the caller may not see.
                 if !options.abandon
-                    && let Some(blocking) = name.or(requested)
+                    && is_one_lock
                     && self.coordinator.may_be_hold(&blocking, retry_after)
                     && authorizer
                         .visibility()

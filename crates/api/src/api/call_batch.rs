@@ -125,11 +125,11 @@ impl Api {
     async fn acquire_at_once(
         &self,
         message: proto::AcquireRequest,
-        context: RequestContext,
+        mut context: RequestContext,
     ) -> Result<(Outcome, Option<Grant>), ApiError> {
         let waits = has_wait(&message);
         let must_queue = Ok((Outcome::MustQueue(proto::MustQueue {}), None));
-        match self.acquire_with(message, &context, Queueing::Forbidden).await {
+        match self.acquire_with(message, &mut context, Queueing::Forbidden).await {
             Ok((_, None)) if waits => must_queue,
             Err(error) if waits && error.code == ErrorCode::Unavailable => must_queue,
             outcome => outcome.map(|(response, grant)| (Outcome::Acquire(response), grant)),

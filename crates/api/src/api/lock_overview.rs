@@ -6,6 +6,7 @@ use std::time::Duration;
 use redlock_types::owner::is_on_host;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::task::spawn_boxed;
+use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::inspection::lock_summary::{LockFilter, owner_without_pid};
 use redlockd_engine::lease::OwnerLabel;
 
@@ -59,7 +60,15 @@ impl Api {
         context: RequestContext,
     ) -> Result<proto::OverviewResponse, ApiError> {
         let work = async {
+            let activity_only = message.activity_only;
             let view = self.view(message, &context.authorizer)?;
+            let activity = Some(self.recent_activity(&view.filter, &context.authorizer));
+            if activity_only {
+                let proxy = self.proxy_name().to_owned();
+                let response = proto::OverviewResponse { proxy, activity, ..<_>::default() };
+                return Ok((response, RequestOutcome::Ok));
+            }
+
             let now = self.coordinator.now();
             let is_first = self.overviews.request_view(&view, now).ok_or_else(too_many_views)?;
             if is_first {
@@ -68,9 +77,8 @@ impl Api {
 
             let snapshot = self.wait_for_snapshot(&view).await;
             let mut response = self.overview_response(&view, snapshot).await;
-            if let Ok(identity) = context.authorizer.identity()
-                && identity.is_none_or(|identity| identity.rights.operate)
-            {
+            response.activity = activity;
+            if sees_cluster(&context.authorizer) {
                 response.cluster = self.cluster_addresses();
                 response.node_list = self.node_list();
             }
@@ -92,6 +100,25 @@ impl Api {
             filter: LockFilter { prefix, owner, seen_by: authorizer.visibility() },
             host,
         })
+    }
+
+    fn recent_activity(
+        &self,
+        LockFilter { prefix, seen_by, .. }: &LockFilter,
+        authorizer: &CallerAuthorizer,
+    ) -> proto::RecentActivity {
+        let (activity, now) = (self.admission.activity(), self.coordinator.now());
+        let contended = activity.contended_locks(now, |name| {
+            name.starts_with(prefix.as_str())
+                && seen_by.as_ref().is_none_or(|rights| rights.allow(Permission::See, name))
+        });
+
+        let own_identity_only = !sees_cluster(authorizer);
+        let viewer = authorizer.identity().ok().flatten();
+        let callers = activity.busiest_callers(now, |caller| {
+            !own_identity_only || viewer.as_ref().is_some_and(|viewer| viewer.name == caller)
+        });
+        proto::RecentActivity { contended, callers, own_identity_only }
     }
 
     fn spawn_scanner(&self) {
@@ -177,6 +204,11 @@ impl Api {
         }
         response
     }
+}
+
+/// Returns whether the caller may see the Redis servers and the other callers.
+fn sees_cluster(authorizer: &CallerAuthorizer) -> bool {
+    authorizer.identity().is_ok_and(|identity| identity.is_none_or(|it| it.rights.operate))
 }
 
 fn too_many_views() -> ApiError {

@@ -68,10 +68,38 @@ pub enum LeaseEvent<'a> {
     Lost(&'static str),
 }
 
+impl<'a> LeaseEvent<'a> {
+    /// Returns the lock ID that is no longer renewed after this event for the lease `id`.
+    pub fn ended_id(self, id: &'a LockId) -> Option<&'a LockId> {
+        match self {
+            Self::Released | Self::Lost(_) => Some(id),
+            Self::Adopted(before) => Some(before),
+            Self::Granted { .. } | Self::Renewed | Self::ReleasedTooLate => None,
+        }
+    }
+}
+
 /// A receiver of one caller's lease events, such as the audit log.
 pub trait LeaseObserver: Send + Sync {
-    /// Handles an event for the lease `id`.
-    fn sees(&self, id: &LockId, fate: LeaseEvent<'_>);
+    /// Handles an event for the lease `id`. `hold` is the time for which a grant or release keeps
+    /// the lock unavailable without a renewed lease.
+    fn sees(&self, id: &LockId, event: LeaseEvent<'_>, hold: Option<Duration>);
+
+    /// Handles a renewal that has made the lease `id` valid for `validity` from now.
+    fn sees_renewal(&self, id: &LockId, validity: Duration);
+}
+
+/// An observer that adds the length of a hold to the events that it passes on.
+pub(crate) struct WithHold<'a>(pub &'a dyn LeaseObserver, pub Duration);
+
+impl LeaseObserver for WithHold<'_> {
+    fn sees(&self, id: &LockId, event: LeaseEvent<'_>, _: Option<Duration>) {
+        self.0.sees(id, event, Some(self.1));
+    }
+
+    fn sees_renewal(&self, id: &LockId, validity: Duration) {
+        self.0.sees_renewal(id, validity);
+    }
 }
 
 type HistoryCache = LruCache<LockName, RecentLockEvents, FxBuildHasher>;
@@ -267,7 +295,7 @@ impl Coordinator {
             return;
         }
 
-        observer.sees(id, lease_event);
+        observer.sees(id, lease_event, None);
         if matches!(lease_event, LeaseEvent::Renewed) && id.mode == HoldMode::Shared {
             // A shared lock can have more holders than the history retains. Their renewals would
             // then look like adoptions of unknown leases.

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::acquire::grant::{Grant, GrantedLocks};
 use super::acquire::request::{AcquireError, AcquireRequest, CallerInfo};
 use super::fanout::{FanOut, ask, post_to_all};
-use super::history::LeaseObserver;
+use super::history::{LeaseObserver, WithHold};
 use super::hold_repair::HoldStore;
 use super::lock_id::LockId;
 use super::operation_log::{self, Votes};
@@ -79,7 +79,8 @@ impl GrantedLocks for UndeliveredLongHold {
 
     fn delivered(&self, token: Option<Token>, observer: Option<&dyn LeaseObserver>) {
         self.is_delivered.store(true, Ordering::Relaxed);
-        self.lease.mark_delivered(token, observer);
+        let observer = observer.map(|observer| WithHold(observer, self.hold_for));
+        self.lease.mark_delivered(token, observer.as_ref().map(|it| it as &dyn LeaseObserver));
 
         let id = self.lock_id(token);
         let serving = &self.groups[0];

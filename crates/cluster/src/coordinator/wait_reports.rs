@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
+use redlockd_engine::lease::LockName;
 use redlockd_engine::voting::round::{MetadataKeyQuery, MetadataKeyValue};
 use redlockd_engine::waiting::deadlock::{DeadlockParticipant, find_cycles};
 use redlockd_engine::waiting::wait_report::WaitReport;
@@ -94,6 +95,11 @@ impl Coordinator {
     /// Sets this proxy's display name. Only the first call takes effect.
     pub fn set_name(&self, name: String) {
         let _ = self.waits.name.set(name);
+    }
+
+    /// Returns the key and the length of every wait queue at this coordinator.
+    pub(crate) fn wait_queue_lengths(&self) -> Vec<(LockName, usize)> {
+        self.wait_queues.lengths()
     }
 
     /// Returns the wall-clock time in Unix milliseconds.

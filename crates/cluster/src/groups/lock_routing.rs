@@ -3,22 +3,18 @@
 //! An acquire can request a long hold, which keeps the lock unavailable after its lease has ended.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, MigrationPhase, PrefixPlacement};
-use redlockd_engine::lease::{LeaseId, LockName, LockValue};
+use redlockd_engine::lease::{LeaseId, LockName};
 use redlockd_engine::mutant;
 use redlockd_engine::waiting::backoff::RETRY;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use super::{NodeGroupRouter, REROUTE_TIMEOUT, dual_write, routing_error};
 use crate::coordinator::acquire::grant::Grant;
 use crate::coordinator::acquire::request::{AcquireError, AcquireRequest};
 use crate::coordinator::hierarchical_locks::RelatedPathLocks;
-use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::holder_queries::{HolderInfo, LockStatus};
-use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum, acquire, long_hold};
 
 /// The node group that serves a lock name, or both groups during a migration. Each group is
@@ -278,40 +274,6 @@ impl NodeGroupRouter {
     /// Returns the IDs of the leases on `name`, latest expiry first.
     pub async fn leases(&self, name: &LockName) -> Result<Vec<LeaseId>, NoQuorum> {
         self.read(name, |group| group.leases(name)).await
-    }
-
-    /// Passes a lease event to `observer` and records it in the history.
-    pub fn record_event(
-        &self,
-        id: &LockId,
-        event: LeaseEvent<'_>,
-        at: Instant,
-        observer: &dyn LeaseObserver,
-    ) {
-        self.coordinator_for(&id.name)
-            .unwrap_or(self.default_coordinator())
-            .record_event(id, event, at, observer);
-    }
-
-    /// Returns whether this proxy is releasing the lease for its holder, or has recently done so.
-    #[doc(hidden)]
-    pub fn is_released(&self, id: &LockId) -> bool {
-        self.coordinator_for(&id.name).unwrap_or(self.default_coordinator()).is_released(id)
-    }
-
-    /// Records a revocation in the history. `why` states who revoked the lease and why.
-    pub fn record_revocation(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
-        self.coordinator_for(name)
-            .unwrap_or(self.default_coordinator())
-            .record_revocation(name, lease, left, why);
-    }
-
-    /// Records in the history that a drop-in has released a lease without its lock ID.
-    #[doc(hidden)]
-    pub fn record_release_by_token(&self, name: &LockName, lease: &LockValue) {
-        self.coordinator_for(name)
-            .unwrap_or(self.default_coordinator())
-            .record_release_by_token(name, lease);
     }
 
     /// Returns the name of the group that serves `name`, or a description of both groups during a

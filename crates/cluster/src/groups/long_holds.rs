@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::history::LeaseObserver;
+use crate::coordinator::history::{LeaseObserver, WithHold};
 use crate::coordinator::hold_repair::{
     GroupRoleInRepair, HOLD_BATCH_SIZE, HoldReplicationTotals, is_denied,
 };
@@ -318,11 +318,12 @@ impl NodeGroupRouter {
         at: Instant,
         observer: &dyn LeaseObserver,
     ) {
-        self.record_event(id, outcome.to_event(), at, observer);
-        if outcome == ReleaseOutcome::Released
-            && !keep_for.is_zero()
-            && let Ok(group) = self.coordinator_for(&id.name)
-        {
+        if outcome != ReleaseOutcome::Released || keep_for.is_zero() {
+            return self.record_event(id, outcome.to_event(), at, observer);
+        }
+
+        self.record_event(id, outcome.to_event(), at, &WithHold(observer, keep_for));
+        if let Ok(group) = self.coordinator_for(&id.name) {
             group.describe_last_event(
                 &id.name,
                 &id.value,

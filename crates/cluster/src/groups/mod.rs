@@ -9,6 +9,7 @@
 //! `migration_driver` and `dual_write` move a prefix to another group. `long_holds` maintains lock
 //! keys that outlive their lease. `stored_settings` and `routing_table_restore` write the settings
 //! and the routing table that the nodes store. `quarantine_end` ends a quarantine for an operator.
+//! `lease_events` records what happens to leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,7 @@ mod address_reload;
 mod dual_write;
 #[doc(hidden)]
 pub mod hold_change;
+mod lease_events;
 mod lease_routing;
 mod lock_routing;
 mod long_holds;
@@ -275,6 +277,14 @@ impl NodeGroupRouter {
         for group in self.iter() {
             self.metrics().group_nodes(&group.name, group.quorum().listed());
         }
+
+        let prefixes = self.metrics().prefixes();
+        if !prefixes.is_empty() {
+            let queues = Vec::from_iter(self.coordinators().flat_map(|it| it.wait_queue_lengths()));
+            let named =
+                queues.iter().map(|(key, n)| (key.subtree_root().unwrap_or(key.as_str()), *n));
+            prefixes.set_waiters(named);
+        }
     }
 
     /// Runs periodic maintenance on every coordinator, such as evicting expired leases and dropping
@@ -283,6 +293,7 @@ impl NodeGroupRouter {
         for coordinator in self.coordinators() {
             coordinator.run_maintenance();
         }
+        self.metrics().lease_ages().update(self.now(), self.env().wall_clock());
     }
 
     /// Returns whether any thread has found, since the last call, that a node may have resumed

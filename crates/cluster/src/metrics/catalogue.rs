@@ -26,6 +26,38 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "Time from the grant of a lease to its release, measured with the proxies' wall clocks. \
          Times above 30 days are ignored.",
     ),
+    (
+        "redlock_oldest_lease_age_seconds",
+        MetricKind::Gauge,
+        "Time since the grant of the oldest lease that is being renewed through this proxy. 0 if \
+         there is none.",
+    ),
+    (
+        "redlock_prefix_oldest_lease_age_seconds",
+        MetricKind::Gauge,
+        "Time since the grant of the oldest lease with this name prefix that is being renewed \
+         through this proxy. 0 if there is none.",
+    ),
+    (
+        "redlock_prefix_acquires_total",
+        MetricKind::Counter,
+        "Completed Acquire requests for locks with this name prefix, by outcome.",
+    ),
+    (
+        "redlock_prefix_waiters",
+        MetricKind::Gauge,
+        "Clients currently waiting for a lock with this name prefix.",
+    ),
+    (
+        "redlock_identity_requests_total",
+        MetricKind::Counter,
+        "Completed requests of an identity in the access file, including rejected ones.",
+    ),
+    (
+        "redlock_identity_rejections_total",
+        MetricKind::Counter,
+        "Requests of an identity that failed with RESOURCE_EXHAUSTED.",
+    ),
     ("redlock_waiters", MetricKind::Gauge, "Clients currently waiting for a lock."),
     (
         "redlock_handovers_total",

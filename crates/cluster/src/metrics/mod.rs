@@ -1,7 +1,7 @@
 //! Prometheus metrics: the registry, histogram buckets, and one typed method per event.
 //!
 //! Handles are resolved once, so recording an event is an atomic update. Lock names are never used
-//! as labels.
+//! as labels, except for the prefixes that the operator has configured.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 
 mod catalogue;
 mod labels;
+mod lease_ages;
 mod node;
+mod prefixes;
 
 use catalogue::describe;
 pub use catalogue::{CATALOGUE, MetricKind};
@@ -24,7 +26,9 @@ use labels::can_end_with;
 pub use labels::{
     AttemptOutcome, LossReason, RenewalOutcome, RequestOutcome, Rpc, TlsHandshakeOutcome, WakeCause,
 };
+use lease_ages::LeaseAges;
 pub use node::NodeMetrics;
+pub use prefixes::{MAX_PREFIXES, PrefixMetrics, PrefixSet};
 
 const SECONDS: [f64; 16] = [
     0.000_25, 0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.25, 0.5, 1.0,
@@ -48,11 +52,18 @@ pub struct Registry {
     process: metrics_process::Collector,
     /// The `node` labels whose series are rendered, or `None` for all.
     node_labels: Mutex<Option<Vec<String>>>,
+    prefixes: Arc<PrefixMetrics>,
+    lease_ages: Arc<LeaseAges>,
 }
 
 impl Registry {
     /// Creates an empty registry with the histogram buckets configured.
     pub fn new() -> Result<Self, BuildError> {
+        Self::with_prefixes(&[])
+    }
+
+    /// Creates a registry that also has series for each of up to [`MAX_PREFIXES`] name prefixes.
+    pub fn with_prefixes(names: &[Arc<str>]) -> Result<Self, BuildError> {
         let buckets: [(&str, &[f64]); 5] = [
             ("redlock_hold_duration_seconds", &LONG_SECONDS),
             ("redlock_wait_duration_seconds", &LONG_SECONDS),
@@ -67,11 +78,17 @@ impl Registry {
 
         let recorder = builder.build_recorder();
         let handle = recorder.handle();
+        let (lease_ages, prefixes) = metrics::with_local_recorder(&recorder, || {
+            let prefixes = Arc::new(PrefixMetrics::new(names));
+            (Arc::new(LeaseAges::new(names, prefixes.clone())), prefixes)
+        });
         let registry = Self {
             recorder,
             handle,
             process: metrics_process::Collector::default(),
             node_labels: Mutex::default(),
+            prefixes,
+            lease_ages,
         };
         registry.with_recorder(|| {
             registry.process.describe();
@@ -102,7 +119,16 @@ impl Registry {
         fence: Option<&Arc<str>>,
         groups: &[Arc<str>],
     ) -> Metrics {
-        self.with_recorder(|| Metrics::new(nodes, fence, groups))
+        self.with_recorder(|| Metrics::new(self, nodes, fence, groups))
+    }
+
+    /// Adds to the counters of `identity`. This publishes its name on `/metrics`.
+    pub fn count_identity_requests(&self, identity: &str, requests: u64, rejections: u64) {
+        self.with_recorder(|| {
+            let labels = [("identity", identity.to_owned())];
+            counter!("redlock_identity_requests_total", &labels).increment(requests);
+            counter!("redlock_identity_rejections_total", &labels).increment(rejections);
+        });
     }
 
     /// Renders all metrics in the Prometheus text format.
@@ -214,10 +240,17 @@ pub struct Metrics {
     tokens_unavailable: Counter,
     nodes: Vec<NodeMetrics>,
     fence: Option<NodeMetrics>,
+    prefixes: Arc<PrefixMetrics>,
+    lease_ages: Arc<LeaseAges>,
 }
 
 impl Metrics {
-    fn new(nodes: &[Arc<str>], fence: Option<&Arc<str>>, groups: &[Arc<str>]) -> Self {
+    fn new(
+        registry: &Registry,
+        nodes: &[Arc<str>],
+        fence: Option<&Arc<str>>,
+        groups: &[Arc<str>],
+    ) -> Self {
         gauge!("redlock_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
 
         let mut requests = Vec::new();
@@ -290,7 +323,19 @@ impl Metrics {
             tokens_unavailable: counter!("redlock_fencing_unavailable_total"),
             nodes: nodes.iter().map(NodeMetrics::new).collect(),
             fence: fence.map(NodeMetrics::new),
+            prefixes: registry.prefixes.clone(),
+            lease_ages: registry.lease_ages.clone(),
         }
+    }
+
+    /// Returns the series of the configured name prefixes, which all node groups share.
+    pub fn prefixes(&self) -> &PrefixMetrics {
+        &self.prefixes
+    }
+
+    /// Returns the ages of the oldest leases, which all node groups share.
+    pub(crate) fn lease_ages(&self) -> &LeaseAges {
+        &self.lease_ages
     }
 
     /// Records a completed request, and its duration if it is an Acquire.
@@ -538,7 +583,8 @@ mod tests {
 
     #[test]
     fn every_metric_has_help_and_every_histogram_has_buckets() {
-        let registry = Registry::new().unwrap();
+        let registry = Registry::with_prefixes(&["orders/".into()]).unwrap();
+        registry.count_identity_requests("ci", 2, 1);
         let metrics = registry.metrics_with_groups(
             &["n1:1".into()],
             Some(&"f:1".into()),
@@ -575,6 +621,23 @@ mod tests {
         for prefix in ["process_", "# HELP process_"] {
             assert_eq!(text.lines().filter(|line| line.starts_with(prefix)).count(), 8, "{text}");
         }
+    }
+
+    #[test]
+    fn a_million_names_add_no_series() {
+        let registry = Registry::with_prefixes(&["1".into(), "12".into()]).unwrap();
+        let metrics = registry.metrics(&[], None);
+        let lines = registry.render().lines().count();
+
+        for name in 0..1_000_000 {
+            let prefixes = metrics.prefixes().matching([name.to_string().as_str()].into_iter());
+            metrics.prefixes().count_acquire(prefixes, RequestOutcome::Granted);
+        }
+
+        let text = registry.render();
+        assert_eq!(text.lines().count(), lines);
+        assert!(text.contains("{prefix=\"1\",outcome=\"granted\"} 111111\n"), "{text}");
+        assert!(text.contains("{prefix=\"12\",outcome=\"granted\"} 11111\n"), "{text}");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::Signal;
 use redlockd::proto;
@@ -131,6 +132,64 @@ async fn audit_log_records_events_without_secrets() {
         assert!(!written.contains(secret), "{secret}");
         assert!(!proxy.log().contains(secret), "{secret}");
     }
+}
+
+#[tokio::test]
+async fn a_hold_has_its_length() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];
+    let deployment = Deployment::nodes(1).patient().flags(&flags).start().await;
+
+    let output = run(&deployment.proxy, &["hold", "deploy", "--for", "4h", "--reason", "freeze"]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    let mut client = deployment.proxy.client().await;
+    let job = granted(&mut client, request_for("job")).await;
+    release(&mut client, &job.lock_id).await;
+
+    for event in ["granted", "released"] {
+        let hold_ms = wait_for_entry(log.path(), event, "deploy").await["hold_ms"].as_u64();
+        assert_eq!(hold_ms.map(|ms| ms.div_ceil(3_600_000)), Some(4), "{event}");
+        assert_eq!(wait_for_entry(log.path(), event, "job").await.get("hold_ms"), None);
+    }
+}
+
+#[tokio::test]
+async fn only_a_lease_without_a_known_end_gets_a_renewed_entry() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];
+    let mut deployment = Deployment::nodes(1).patient().flags(&flags).start().await;
+    let proxy = &mut deployment.proxy;
+    let mut client = proxy.client().await;
+
+    let crashed = proto::AcquireRequest {
+        more_names: vec!["crashed/2".to_owned()],
+        mode: proto::LockMode::All.into(),
+        ..request_for("crashed/1")
+    };
+    let crashed = granted(&mut client, crashed).await.lock_id;
+    let released = granted(&mut client, request_for("released")).await.lock_id;
+    let running = granted(&mut client, request_for("running")).await.lock_id;
+    for lock_id in [&crashed, &released, &running] {
+        renew(&mut client, lock_id, seconds(60)).await;
+    }
+    release(&mut client, &released).await;
+
+    let last_renewal = SystemTime::now();
+    renew(&mut client, &crashed, seconds(2)).await;
+    let entry = wait_for_entry(log.path(), "renewed", "crashed/2").await;
+    let time_of = |field: &str| humantime::parse_rfc3339(entry[field].as_str().unwrap()).unwrap();
+    assert!(last_renewal + Duration::from_secs(1) < time_of("valid_until"), "{entry}");
+    assert!(time_of("valid_until") <= time_of("time") + Duration::from_secs(1), "{entry}");
+    assert_eq!(entry["lease"], wait_for_entry(log.path(), "granted", "crashed/2").await["lease"]);
+
+    // A shutdown writes the entries of the leases that are still valid.
+    proxy.process.signal(Signal::SIGTERM);
+    proxy.process.wait_for_exit().await;
+    let entries = read_entries(log.path());
+    let renewed = entries.iter().filter(|entry| entry["event"] == "renewed");
+    let mut names = Vec::from_iter(renewed.map(|entry| entry["name"].as_str().unwrap()));
+    names.sort_unstable();
+    assert_eq!(names, ["crashed/1", "crashed/2", "running"]);
 }
 
 /// Every revocation must be attributable afterwards, so it fails without an audit entry. Other

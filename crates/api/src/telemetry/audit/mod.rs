@@ -10,22 +10,32 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use redlock_types::text::format_duration;
 use redlockd_cluster::metrics::Metrics;
 use redlockd_cluster::node::time_and_random::Env;
 use serde_json::Value;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 mod fields;
 mod output;
+mod renewals;
 mod writer;
 
 pub(crate) use fields::JsonEncodedFields;
 use output::AuditOutput;
+use renewals::{DeferredRenewals, LeaseKey};
 use writer::AuditWriter;
 
 /// Maximum number of entries queued for the writer thread.
 const QUEUE_CAPACITY: usize = 16_384;
+
+/// Maximum number of deferred entries that are queued at once, which leaves room for others.
+const MAX_RENEWAL_BATCH: usize = QUEUE_CAPACITY / 4;
+
+/// Pause between two batches of deferred entries at shutdown.
+const RENEWAL_BATCH_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How long to wait for the confirmation that an entry was written.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,6 +72,7 @@ pub struct AuditLog {
     /// The writer thread logs this number in an entry of the type `gap`.
     dropped: Arc<AtomicU64>,
     leases: bool,
+    renewals: Mutex<DeferredRenewals>,
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
 }
@@ -92,7 +103,7 @@ impl AuditLog {
         std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || writer.run(&received))?;
-        Ok(Self { commands, dropped, leases, env, metrics })
+        Ok(Self { commands, dropped, leases, renewals: Mutex::default(), env, metrics })
     }
 
     /// Returns whether lease events, such as grants and releases, are audited.
@@ -108,6 +119,50 @@ impl AuditLog {
     /// Queues an entry whose fields are already encoded. Used for high-volume events.
     pub(crate) fn log_encoded(&self, event: &'static str, fields: JsonEncodedFields) {
         self.send(WriterCommand::Write(self.entry(event, fields, None)));
+    }
+
+    /// Prepares the `renewed` entry for a lease that is now valid for `validity`.
+    pub(crate) fn defer_renewal(
+        &self,
+        lease: LeaseKey,
+        validity: Duration,
+        fields: JsonEncodedFields,
+    ) {
+        let valid_until = humantime::format_rfc3339_millis(self.env.wall_clock() + validity);
+        let entry = fields.text("valid_until", &valid_until.to_string());
+
+        let overflow = self.renewals.lock().defer(lease, self.env.now() + validity, entry);
+        if let Some(entry) = overflow {
+            self.log_encoded("renewed", entry);
+        }
+    }
+
+    /// Drops a lease's deferred `renewed` entry.
+    pub(crate) fn cancel_renewal(&self, lease: LeaseKey) {
+        self.renewals.lock().cancel(&lease);
+    }
+
+    /// Queues the `renewed` entries of leases whose validity has ended.
+    pub(crate) fn log_lapsed_renewals(&self) {
+        let now = self.env.now();
+        self.log_renewals(|valid_until| valid_until <= now);
+    }
+
+    /// Queues all deferred `renewed` entries, with pauses for the writer. Call this at shutdown.
+    pub async fn log_all_renewals(&self) {
+        while self.log_renewals(|_| true) == MAX_RENEWAL_BATCH {
+            self.env.sleep_until(self.env.now() + RENEWAL_BATCH_INTERVAL).await;
+        }
+    }
+
+    /// Queues one batch of `renewed` entries, and returns its size.
+    fn log_renewals(&self, is_due: impl Fn(Instant) -> bool) -> usize {
+        let entries = self.renewals.lock().take(MAX_RENEWAL_BATCH, is_due);
+        let count = entries.len();
+        for entry in entries {
+            self.log_encoded("renewed", entry);
+        }
+        count
     }
 
     /// Queues an audit entry that may repeat often. Repeats with the same `dedup_key` within ten

@@ -57,6 +57,11 @@ impl LocalWaitQueues {
         build_report(self.snapshot(|_, _| true), now, wall_ms)
     }
 
+    /// Returns the key and the length of every wait queue.
+    pub(crate) fn lengths(&self) -> Vec<(LockName, usize)> {
+        self.queues().all().map(|(name, waiters)| (name.clone(), waiters.len())).collect()
+    }
+
     /// Copies the wait queues that `is_wanted` selects, so that a report can be built without
     /// holding the mutex.
     fn snapshot(

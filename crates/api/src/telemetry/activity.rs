@@ -1,0 +1,159 @@
+//! Ranks the locks and the callers of the last minute, for `Overview`.
+//!
+//! A request only increments its caller's own counter. A periodic task moves those counts into the
+//! ranking.
+
+use std::cmp::Reverse;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
+use redlockd_engine::inspection::recent_counts::RecentCounts;
+use redlockd_engine::lease::LockName;
+use tokio::time::Instant;
+
+use crate::admission::CallerResourceUsage;
+use crate::proto::{CallerActivity, ContendedLock};
+
+/// Maximum number of locks or callers in a ranking.
+const MAX_RANKED: usize = 20;
+
+/// A number of requests, and how many of them were rejected.
+#[derive(Debug, Default)]
+pub(crate) struct RequestCounts {
+    requests: AtomicU64,
+    rejections: AtomicU64,
+}
+
+impl RequestCounts {
+    /// Adds to both counts, and returns whether there was no request before.
+    fn add(&self, requests: u64, rejections: u64) -> bool {
+        if rejections > 0 {
+            self.rejections.fetch_add(rejections, Ordering::Relaxed);
+        }
+        self.requests.fetch_add(requests, Ordering::AcqRel) == 0
+    }
+
+    /// Returns the numbers of requests and rejections, and resets them.
+    pub(crate) fn take(&self) -> (u64, u64) {
+        (self.requests.swap(0, Ordering::AcqRel), self.rejections.swap(0, Ordering::Relaxed))
+    }
+}
+
+/// The requests of one caller that have not been reported yet.
+#[derive(Debug, Default)]
+pub(crate) struct UnreportedRequests {
+    /// The requests that the ranking lacks.
+    unranked: RequestCounts,
+    /// The ranked requests since the last scrape of `/metrics`.
+    pub unscraped: RequestCounts,
+}
+
+#[derive(Default)]
+struct CallerCounts {
+    requests: RecentCounts<String>,
+    rejections: RecentCounts<String>,
+}
+
+/// The recent refusals per lock, and the recent requests per caller.
+pub(crate) struct Activity {
+    started: Instant,
+    refusals: Mutex<RecentCounts<LockName>>,
+    callers: Mutex<CallerCounts>,
+    /// The callers that have unranked requests.
+    active: Mutex<Vec<CallerResourceUsage>>,
+}
+
+/// Returns whether a `contended` response to a request with these options is a refusal.
+///
+/// It is not if it only confirms a cancellation, or if the caller goes on waiting.
+pub(crate) fn is_refusal(options: &AcquireOptions) -> bool {
+    !options.abandon && options.further_wait.is_zero()
+}
+
+impl Activity {
+    pub(crate) fn new(started: Instant) -> Self {
+        Self {
+            started,
+            refusals: Mutex::default(),
+            callers: Mutex::default(),
+            active: Mutex::default(),
+        }
+    }
+
+    /// Counts an acquire that the lock `name` has refused.
+    pub(crate) fn count_refusal(&self, name: &LockName, now: Instant) {
+        self.refusals.lock().add(name.clone(), 1, now - self.started);
+    }
+
+    /// Counts a completed request of `caller`.
+    pub(crate) fn count_request(&self, caller: &CallerResourceUsage, is_rejected: bool) {
+        if caller.unreported().unranked.add(1, is_rejected.into()) {
+            self.active.lock().push(caller.clone());
+        }
+    }
+
+    /// Adds the callers' new requests to the ranking.
+    pub(crate) fn rank_new_requests(&self, now: Instant) {
+        let active = std::mem::take(&mut *self.active.lock());
+        let now = now - self.started;
+
+        let mut counts = self.callers.lock();
+        for caller in active {
+            let (requests, rejections) = caller.unreported().unranked.take();
+            caller.unreported().unscraped.add(requests, rejections);
+
+            let Some(name) = caller.name() else { continue };
+            if rejections > 0 {
+                counts.rejections.add(name.clone(), rejections, now);
+            }
+            counts.requests.add(name, requests, now);
+        }
+    }
+
+    /// Returns the locks with the most refusals, among those that `is_shown` selects.
+    pub(crate) fn contended_locks(
+        &self,
+        now: Instant,
+        is_shown: impl Fn(&str) -> bool,
+    ) -> Vec<ContendedLock> {
+        let totals = self.refusals.lock().totals(now - self.started);
+
+        let mut locks = Vec::from_iter(totals.iter().filter(|(name, _)| is_shown(name.as_str())));
+        locks.sort_by_key(|(_, refusals)| Reverse(**refusals));
+        let locks = locks.into_iter().take(MAX_RANKED);
+        locks
+            .map(|(name, &refusals)| ContendedLock { name: name.as_str().to_owned(), refusals })
+            .collect()
+    }
+
+    /// Returns the callers with the most rejections and then requests, among those that `is_shown`
+    /// selects.
+    pub(crate) fn busiest_callers(
+        &self,
+        now: Instant,
+        is_shown: impl Fn(&str) -> bool,
+    ) -> Vec<CallerActivity> {
+        self.rank_new_requests(now);
+        let (mut requests, rejections) = {
+            let counts = self.callers.lock();
+            let now = now - self.started;
+            (counts.requests.totals(now), counts.rejections.totals(now))
+        };
+
+        // Both counts are lower bounds, and every rejection is a request.
+        for (caller, &rejections) in &rejections {
+            let requests = requests.entry(caller.clone()).or_default();
+            *requests = rejections.max(*requests);
+        }
+
+        let mut callers = Vec::new();
+        for (caller, requests) in requests.into_iter().filter(|(caller, _)| is_shown(caller)) {
+            let rejections = rejections.get(&caller).copied().unwrap_or(0);
+            callers.push(CallerActivity { caller, requests, rejections });
+        }
+        callers.sort_by_key(|caller| Reverse((caller.rejections, caller.requests)));
+        callers.truncate(MAX_RANKED);
+        callers
+    }
+}
