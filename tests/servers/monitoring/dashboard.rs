@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::exercise_rpcs;
+use super::{exercise_rpcs, with_every_metric};
 use crate::support::*;
 
 /// Returns the panel title and PromQL expression of every dashboard query.
@@ -31,7 +31,7 @@ async fn every_dashboard_query_returns_data() {
         return;
     }
 
-    let deployment = Deployment::nodes(3).patient().start().await;
+    let (deployment, _access) = with_every_metric().await;
     let proxy = &deployment.proxy;
 
     let folder = tempfile::tempdir().unwrap();

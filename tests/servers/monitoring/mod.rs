@@ -1,9 +1,11 @@
 //! Tests observability: metrics, health probes, logs, traces and the status page.
+mod activity;
 mod certificates;
 mod dashboard;
 mod debug_log;
 mod false_alarms;
 mod finished_jobs;
+mod lease_ages;
 
 use std::collections::BTreeSet;
 
@@ -36,9 +38,21 @@ async fn exercise_rpcs(proxy: &Proxy, name: &str) -> String {
     lock_id
 }
 
+/// Starts a proxy that also exports the optional series, and lets anybody do everything.
+async fn with_every_metric() -> (Deployment, tempfile::NamedTempFile) {
+    let access = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&access, "anybody = { lock = ['*'], operate = true }").unwrap();
+
+    let deployment = Deployment::nodes(3)
+        .patient()
+        .flags(&["--metrics-prefixes", "orders/", "--access-protect-metrics", "true"])
+        .flags(&["--access-file", access.path().to_str().unwrap()]);
+    (deployment.start().await, access)
+}
+
 #[tokio::test]
 async fn every_metric_is_exported_and_updated() {
-    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let (Deployment { cluster, proxy }, _access) = with_every_metric().await;
 
     exercise_rpcs(&proxy, "orders/42").await;
     proxy.idle().await;
@@ -85,7 +99,7 @@ async fn every_metric_is_exported_and_updated() {
     for (name, _, help) in CATALOGUE {
         assert!(text.contains(&format!("# HELP {name} {help}")), "{name}");
     }
-    assert!(!text.contains("orders"), "lock names are never labels");
+    assert!(!text.contains("orders/42"), "lock names are never labels");
 }
 
 /// Many tests expect a metric to be 0, which a dead proxy must not satisfy.
@@ -121,6 +135,7 @@ async fn lock_names_do_not_create_metric_series() {
         exercise_rpcs(proxy, &format!("c/{number}")).await;
     }
     assert_eq!(series().await, before, "more names make no more series");
+    assert!(before.iter().all(|name| !name.contains("prefix=") && !name.contains("identity=")));
 }
 
 #[tokio::test]

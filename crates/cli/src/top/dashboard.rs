@@ -7,8 +7,11 @@ use redlock_proto::{
 };
 use redlock_types::text::{self, format_latency};
 
+use super::activity::CombinedActivity;
+use crate::CliError;
 use crate::table::{Alignment, Table, wrapped_to};
 use crate::text_width::truncate;
+use redlockd_format::counts::number;
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::health::{
     HealthLevel, cluster_label, failing_nodes_first, state_name, summarize_health,
@@ -19,6 +22,9 @@ use redlockd_format::lock_tables::LockTables;
 /// Maximum number of rows per table.
 const MAX_TABLE_ROWS: usize = 8;
 
+/// Number of rows to which the tables can shrink on a short terminal.
+const MIN_TABLE_ROWS: usize = 2;
+
 /// Width of the columns for times, counts and node states.
 const NARROW_COLUMN: usize = 12;
 
@@ -28,9 +34,10 @@ const MIN_LAYOUT_WIDTH: usize = 40;
 /// The API responses that provide the data for one refresh of the `top` screen.
 pub(super) struct DashboardData {
     pub overview: OverviewResponse,
-    pub waits: ListWaitsResponse,
+    pub waits: Result<ListWaitsResponse, CliError>,
     /// The node states, or `None` if the client has no permission to list them.
-    pub nodes: Option<ListNodesResponse>,
+    pub nodes: Option<Result<ListNodesResponse, CliError>>,
+    pub activity: CombinedActivity,
 }
 
 /// Terminal style of a dashboard line.
@@ -53,35 +60,67 @@ pub(super) struct Dashboard {
     lines: Vec<(LineStyle, String)>,
     /// The width of the terminal, in columns.
     width: usize,
+    /// The maximum number of rows per table.
+    table_rows: usize,
 }
 
 impl Dashboard {
     /// Lays out the dashboard for a terminal that is `width` columns wide.
-    pub(super) fn new(
-        DashboardData { overview, waits, nodes }: &DashboardData,
-        width: usize,
-    ) -> Self {
-        let mut board = Self { lines: Vec::new(), width };
-        board.add_health(overview, nodes.as_ref());
+    pub(super) fn new(data: &DashboardData, width: usize) -> Self {
+        Self::with_table_rows(data, width, MAX_TABLE_ROWS)
+    }
 
-        for deadlock in &waits.deadlocks {
+    /// Lays out the dashboard like [`Self::new`], but shortens the tables to fit in `height` lines.
+    pub(super) fn fitting(data: &DashboardData, width: usize, height: usize) -> Self {
+        let mut board = Self::new(data, width);
+        while board.lines.len() > height && board.table_rows > MIN_TABLE_ROWS {
+            board = Self::with_table_rows(data, width, board.table_rows - 1);
+        }
+        board
+    }
+
+    fn with_table_rows(data: &DashboardData, width: usize, table_rows: usize) -> Self {
+        let DashboardData { overview, waits, nodes, activity } = data;
+        let nodes = nodes.as_ref().map(Result::as_ref).transpose();
+
+        let mut board = Self { lines: Vec::new(), width, table_rows };
+        board.add_health(overview, nodes.ok().flatten());
+        let nodes = board.unless_failed("nodes", nodes).flatten();
+        let waits = board.unless_failed("wait queues and deadlocks", waits.as_ref());
+
+        for deadlock in waits.iter().flat_map(|waits| &waits.deadlocks) {
             board.wrapped(LineStyle::Bad, &deadlock_text(deadlock));
         }
-        for lease in overview.at_risk.iter().take(MAX_TABLE_ROWS) {
+        for lease in overview.at_risk.iter().take(table_rows) {
             board.wrapped(LineStyle::Fair, &at_risk_text(lease));
         }
 
         // The last column of each table is narrow. The others share the rest of the line.
         let rest = width.max(MIN_LAYOUT_WIDTH) - NARROW_COLUMN - 1;
-        board.add_lock_tables(overview, waits, rest);
+        let smaller = (rest - 1) * 3 / 7;
+        let larger = rest - 1 - smaller;
 
-        let nodes = nodes.iter().flat_map(failing_nodes_first).map(node);
+        let queues = waits.iter().flat_map(|waits| &waits.lines).map(wait_queue);
+        board.table(&[larger, smaller], ["WAIT QUEUE", "FIRST WAITER", "WAITED"], queues);
+        board.add_lock_tables(overview, [larger, smaller]);
+        board.add_activity(activity, overview.restricted, rest);
+        board.table(&[rest], ["HELD BY", "LOCKS"], overview.owners.iter().map(share));
+
+        let nodes = nodes.into_iter().flat_map(failing_nodes_first).map(node);
         board.table(
             &[rest - 1 - NARROW_COLUMN, NARROW_COLUMN],
             ["NODE", "STATE", "ROUND TRIP"],
             nodes,
         );
         board
+    }
+
+    /// Returns the result of a lookup, or appends a line that says why `what` is missing.
+    fn unless_failed<T>(&mut self, what: &str, lookup: Result<T, &CliError>) -> Option<T> {
+        if let Err(error) = &lookup {
+            self.wrapped(LineStyle::Bad, &format!("Cannot list the {what}: {error}"));
+        }
+        lookup.ok()
     }
 
     /// Appends the health summary, the proxy's identity, the problems and the next step.
@@ -94,17 +133,13 @@ impl Dashboard {
         };
         self.wrapped(style, &health.headline);
 
-        let OverviewResponse { proxy, version, cluster, node_list, .. } = overview;
-        // Older proxies do not identify themselves.
-        if !version.is_empty() {
-            let cluster = if node_list.is_empty() { cluster } else { node_list };
-            let cluster = if cluster.is_empty() {
-                String::new()
-            } else {
-                format!(" of cluster {}", cluster_label(cluster))
-            };
-            self.wrapped(LineStyle::Head, &format!("Proxy {proxy}{cluster}, version {version}"));
-        }
+        let OverviewResponse { proxy, version, node_list, .. } = overview;
+        let cluster = if node_list.is_empty() {
+            String::new()
+        } else {
+            format!(" of cluster {}", cluster_label(node_list))
+        };
+        self.wrapped(LineStyle::Head, &format!("Proxy {proxy}{cluster}, version {version}"));
 
         for problem in &health.problems {
             self.wrapped(LineStyle::Plain, problem);
@@ -114,19 +149,9 @@ impl Dashboard {
         }
     }
 
-    /// Appends the wait queues, leases, holds and owners. `width` excludes the last column.
-    fn add_lock_tables(
-        &mut self,
-        overview: &OverviewResponse,
-        waits: &ListWaitsResponse,
-        width: usize,
-    ) {
-        let smaller = (width - 1) * 3 / 7;
-        let larger = width - 1 - smaller;
-        let lock_columns = [larger, smaller];
-
-        let queues = waits.lines.iter().map(wait_queue);
-        self.table(&lock_columns, ["WAIT QUEUE", "FIRST WAITER", "WAITED"], queues);
+    /// Appends the leases and holds, with the given widths for all columns but the last.
+    fn add_lock_tables(&mut self, overview: &OverviewResponse, lock_columns: [usize; 2]) {
+        let [larger, smaller] = lock_columns;
 
         self.gap();
         let tables = LockTables::new(overview);
@@ -145,7 +170,44 @@ impl Dashboard {
         }
 
         self.table(&[smaller, larger], ["HOLD", "SET BY", "ENDS IN"], holds.iter().map(hold));
-        self.table(&[width], ["HELD BY", "LOCKS"], overview.owners.iter().map(share));
+    }
+
+    /// Appends the contended locks and the callers. `width` excludes the last column.
+    fn add_activity(&mut self, activity: &CombinedActivity, is_restricted: bool, width: usize) {
+        self.gap();
+        for (proxy, why) in &activity.missing {
+            let text = format!("The refusals and callers of proxy {proxy} are missing: {why}");
+            self.wrapped(LineStyle::Fair, &text);
+        }
+
+        let counted = activity.proxies.len();
+        let place = match counted + activity.missing.len() {
+            _ if counted == 0 => return,
+            1 => "this proxy".to_owned(),
+            listed if listed == counted => format!("{listed} proxies"),
+            listed => format!("{counted} of {listed} proxies"),
+        };
+        let locks = activity.contended_locks();
+        let ending = match (locks.is_empty(), is_restricted) {
+            (false, _) => ":",
+            (true, false) => ", no lock refused an acquire.",
+            (true, true) => ", no lock visible to you refused an acquire.",
+        };
+        self.wrapped(LineStyle::Plain, &format!("At {place} in the last minute{ending}"));
+
+        let locks =
+            locks.into_iter().map(|(name, count)| [text::name(name).to_string(), number(*count)]);
+        self.table(&[width], ["CONTENDED LOCK", "REFUSED"], locks);
+
+        let head = if activity.own_identity_only { "YOUR IDENTITY" } else { "CALLER" };
+        let callers = activity.callers().into_iter().map(|(caller, (rejections, requests))| {
+            [caller.clone(), format!("{:>NARROW_COLUMN$}", number(*requests)), number(*rejections)]
+        });
+        self.table(
+            &[width - 1 - NARROW_COLUMN, NARROW_COLUMN],
+            [head, &format!("{:>NARROW_COLUMN$}", "REQUESTS"), "REJECTED"],
+            callers,
+        );
     }
 
     /// Inserts a message at the top of the dashboard.
@@ -178,7 +240,7 @@ impl Dashboard {
             .collect();
         let table = Table::truncating(&columns);
 
-        for (index, row) in rows.take(MAX_TABLE_ROWS).enumerate() {
+        for (index, row) in rows.take(self.table_rows).enumerate() {
             if index == 0 {
                 self.gap();
                 self.lines.push((LineStyle::Head, table.row(&head)));
@@ -285,19 +347,42 @@ fn node(node: &NodeStatus) -> [String; 3] {
 
 #[cfg(test)]
 mod tests {
+    use redlock_proto::{CallerActivity, ContendedLock, RecentActivity};
+
     use super::*;
     use crate::table::WIDTH;
     use crate::text_width::display_width;
+
+    fn data(overview: OverviewResponse, nodes: Option<ListNodesResponse>) -> DashboardData {
+        let mut activity = CombinedActivity::default();
+        activity.add(&overview);
+        let waits = Ok(ListWaitsResponse::default());
+        DashboardData { overview, waits, nodes: nodes.map(Ok), activity }
+    }
 
     fn board(
         overview: OverviewResponse,
         nodes: Option<ListNodesResponse>,
         width: usize,
     ) -> Dashboard {
-        Dashboard::new(
-            &DashboardData { overview, waits: ListWaitsResponse::default(), nodes },
-            width,
-        )
+        Dashboard::new(&data(overview, nodes), width)
+    }
+
+    /// Returns the overview of a proxy at which each of `refusals` belongs to one lock.
+    fn with_refusals(proxy: &str, refusals: &[u64]) -> OverviewResponse {
+        let lock = |(number, &refusals)| ContendedLock { name: format!("hot{number}"), refusals };
+        let activity = RecentActivity {
+            contended: refusals.iter().enumerate().map(lock).collect(),
+            callers: vec![CallerActivity { caller: "ci\x1b".into(), requests: 9, rejections: 4 }],
+            own_identity_only: false,
+        };
+        OverviewResponse { proxy: proxy.to_owned(), activity: Some(activity), ..overview() }
+    }
+
+    /// Renders the dashboard with single spaces between its words.
+    fn words(data: &DashboardData) -> String {
+        let text = Dashboard::new(data, WIDTH).text(false, usize::MAX);
+        Vec::from_iter(text.split_whitespace()).join(" ")
     }
 
     fn overview() -> OverviewResponse {
@@ -334,6 +419,50 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("20 locks.") && text.contains("app@web-3 "), "{text}");
+    }
+
+    #[test]
+    fn the_activity_of_each_proxy_counts_once() {
+        let mut data = data(with_refusals("a", &[5, 3]), None);
+        data.activity.add(&with_refusals("b", &[1, 1_000]));
+        data.activity.add(&with_refusals("a", &[5, 3]));
+
+        let text = words(&data);
+        let locks = "At 2 proxies in the last minute: CONTENDED LOCK REFUSED hot1 1,003 hot0 6";
+        assert!(text.contains(locks) && text.contains(" 18 8 "), "{text}");
+        assert!(!text.contains('\x1b'), "{text:?}");
+    }
+
+    #[test]
+    fn a_proxy_that_counts_no_refusals_is_not_reported_as_idle() {
+        let old = OverviewResponse { proxy: "a".into(), version: "0.1.9".into(), ..overview() };
+        let mut data = data(old, None);
+        let text = words(&data);
+        assert!(text.contains("proxy a are missing: version 0.1.9 does not count them"), "{text}");
+        assert!(!text.contains("refused"), "{text}");
+
+        data.activity.add(&with_refusals("b", &[]));
+        let text = words(&data);
+        assert!(text.contains("At 1 of 2 proxies in the last minute, no lock refused"), "{text}");
+    }
+
+    #[test]
+    fn a_failed_lookup_is_reported() {
+        let failure = || CliError::from(tonic::Status::resource_exhausted("too fast"));
+        let (waits, nodes) = (Err(failure()), Some(Err(failure())));
+
+        let text = words(&DashboardData { waits, nodes, ..data(overview(), None) });
+        for what in ["nodes", "wait queues and deadlocks"] {
+            assert!(text.contains(&format!("Cannot list the {what}: {}", failure())), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_tables_shrink_so_that_all_fit_on_the_screen() {
+        let data = data(with_refusals("a", &[7; 20]), None);
+
+        let text = Dashboard::fitting(&data, WIDTH, 24).text(false, 24);
+        assert!(text.matches("hot").count() == 4 && text.trim_end().ends_with(" 20"), "{text}");
     }
 
     #[test]

@@ -7,14 +7,17 @@ use clap::Args;
 use redlock_client::address::Calls;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{ListNodesRequest, ListWaitsRequest, OverviewRequest};
+use tonic::Response;
 
 use super::{CliError, ClientArgs, ExitCode};
 use crate::client_args::{OutputFormat, REQUEST_TIMEOUT};
 use crate::output::{self, WriteOutcome};
 
+mod activity;
 mod dashboard;
 mod terminal;
 
+use activity::CombinedActivity;
 use dashboard::{Dashboard, DashboardData, LineStyle};
 use terminal::{AlternateScreenGuard, TerminalEvent};
 
@@ -22,7 +25,8 @@ use terminal::{AlternateScreenGuard, TerminalEvent};
 #[derive(Args, Debug)]
 #[command(
     after_help = "In a terminal, the display refreshes until you press q or Ctrl-C. Otherwise it \
-        is printed once. Set NO_COLOR to disable colours.",
+        is printed once. Set NO_COLOR to disable colours. Each proxy counts only its own refusals \
+        and callers, so list all proxies in --server.",
     mut_arg("output", |output| output.hide(true))
 )]
 pub struct TopArgs {
@@ -42,7 +46,7 @@ pub struct TopArgs {
     client: ClientArgs,
 }
 
-/// Shows the cluster's health, held locks and wait queues, refreshing them if run in a terminal.
+/// Shows the cluster's health, locks, wait queues and callers, refreshing them if run in a terminal.
 pub async fn run(args: TopArgs) -> Result<ExitCode, CliError> {
     if args.client.output == OutputFormat::Json {
         return Err(CliError::usage(
@@ -92,7 +96,8 @@ async fn show_until_quit(
     loop {
         let mut refresh = std::pin::pin!(tokio::time::sleep(args.delay));
         loop {
-            let mut board = Dashboard::new(&snapshot, terminal::columns());
+            let rows = screen.rows().saturating_sub(failure.is_some().into());
+            let mut board = Dashboard::fitting(&snapshot, terminal::columns(), rows);
             if let Some(error) = &failure {
                 board.add_banner(LineStyle::Bad, format!("Refresh failed: {error}"));
             }
@@ -130,10 +135,9 @@ async fn show_until_quit(
     }
 }
 
-async fn fetch_snapshot(
-    calls: &Calls,
-    TopArgs { prefix, host, .. }: &TopArgs,
-) -> Result<DashboardData, CliError> {
+/// Fetches the data for one screen. Fails only without an overview.
+async fn fetch_snapshot(calls: &Calls, args: &TopArgs) -> Result<DashboardData, CliError> {
+    let TopArgs { prefix, host, .. } = args;
     let mut client = OperatorServiceClient::new(calls.clone());
     let request = OverviewRequest {
         prefix: prefix.clone(),
@@ -141,18 +145,23 @@ async fn fetch_snapshot(
         ..OverviewRequest::default()
     };
     let overview = client.overview(request).await?.into_inner();
-    if !host.is_empty() && overview.version.is_empty() {
-        let text =
-            "this proxy version cannot filter by host; use a newer proxy or `redlockd list --host`"
-                .to_owned();
-        return Err(CliError::new(ExitCode::UNAVAILABLE, text));
+
+    let request = ListWaitsRequest { prefix: prefix.clone(), limit: 0 };
+    let waits = client.list_waits(request).await.map(Response::into_inner).map_err(CliError::from);
+
+    // Only a caller that may list the nodes gets their addresses in the overview.
+    let mut nodes = None;
+    if !overview.cluster.is_empty() {
+        let response = client.list_nodes(ListNodesRequest {}).await;
+        nodes = Some(response.map(Response::into_inner).map_err(CliError::from));
     }
 
-    // Listing nodes requires the `operate` permission, so a failure is not an error.
-    let nodes = client.list_nodes(ListNodesRequest {}).await.ok().map(tonic::Response::into_inner);
-    let waits = client
-        .list_waits(ListWaitsRequest { prefix: prefix.clone(), limit: 0 })
-        .await?
-        .into_inner();
-    Ok(DashboardData { overview, waits, nodes })
+    let proxies = args.client.servers.proxies()?;
+    let mut activity = CombinedActivity::default();
+    if proxies.len() > 1 {
+        activity = CombinedActivity::fetch(&proxies, prefix).await;
+    } else {
+        activity.add(&overview);
+    }
+    Ok(DashboardData { overview, waits, nodes, activity })
 }
