@@ -1175,9 +1175,9 @@ tests:
               summary: Proxy p1:9464 is rejecting Acquire requests
               description: >-
                 p1:9464 has reached a limit and rejects 0.1 Acquire requests per second with
-                RESOURCE_EXHAUSTED. First step: compare redlock_waiters with limits.max_waiters and
-                limits.max_waiters_per_name, and redlock_inflight_requests with limits.max_inflight.
-                Then add proxies, raise the limit, or find the source of the load.
+                RESOURCE_EXHAUSTED. First step: run `redlockd top --server` with this proxy's API
+                address. Its CALLER table shows who sends the requests and who is rejected. A rejected
+                caller's error names the limit. Slow down that caller, raise the limit, or add proxies.
 
   - name: "RedlockOverloaded: ignores occasional rejections"
     interval: 1m
@@ -1190,49 +1190,6 @@ tests:
       - { eval_time: 12m, alertname: RedlockOverloaded, exp_alerts: [] }
       - { eval_time: 15m, alertname: RedlockOverloaded, exp_alerts: [] }
       - { eval_time: 18m, alertname: RedlockOverloaded, exp_alerts: [] }
-
-  - name: "RedlockContention: fires when waits take 2 seconds"
-    interval: 1m
-    input_series:
-      - series: 'redlock_wait_duration_seconds_sum{job="redlockd",instance="p1:9464"}'
-        values: '0+120x20'
-      - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p1:9464"}'
-        values: '0+60x20'
-    alert_rule_test:
-      - { eval_time: 15m, alertname: RedlockContention, exp_alerts: [] }
-      - eval_time: 16m
-        alertname: RedlockContention
-        exp_alerts:
-          - exp_labels:
-              job: redlockd
-              instance: p1:9464
-              severity: warning
-            exp_annotations:
-              summary: Clients at p1:9464 wait long for locks
-              description: >-
-                The average wait for a lock at p1:9464 takes 2s. First step: run `redlockd waits` to
-                find the locks, and check redlock_hold_duration_seconds for longer hold times.
-
-  - name: "RedlockContention: ignores short waits, rare waits and callers that skip"
-    interval: 1m
-    input_series:
-      - series: 'redlock_wait_duration_seconds_sum{job="redlockd",instance="p1:9464"}'
-        values: '0+24x20'
-      - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p1:9464"}'
-        values: '0+60x20'
-      - series: 'redlock_wait_duration_seconds_sum{job="redlockd",instance="p2:9464"}'
-        values: '0+300x20'
-      - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p2:9464"}'
-        values: '0+5x20'
-      - series: 'redlock_wait_duration_seconds_sum{job="redlockd",instance="p3:9464"}'
-        values: '0x20'
-      - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p3:9464"}'
-        values: '0x20'
-      - series: 'redlock_attempts_total{job="redlockd",instance="p3:9464",outcome="contended"}'
-        values: '0+60x20'
-    alert_rule_test:
-      - { eval_time: 16m, alertname: RedlockContention, exp_alerts: [] }
-      - { eval_time: 20m, alertname: RedlockContention, exp_alerts: [] }
 
   - name: "RedlockWaitsInVain: fires when 11 of 100 waits fail"
     interval: 1m

@@ -492,26 +492,9 @@ groups:
           description: >-
             {{ $labels.instance }} has reached a limit and rejects {{ $value | printf "%.2g" }}
             {{ or $labels.exported_rpc $labels.rpc }} requests per second with RESOURCE_EXHAUSTED.
-            First step: compare redlock_waiters with limits.max_waiters and
-            limits.max_waiters_per_name, and redlock_inflight_requests with limits.max_inflight.
-            Then add proxies, raise the limit, or find the source of the load.
-
-      # Callers that skip a held lock do not wait, so they do not count. Up to 6 waits per minute are
-      # ignored, such as those of standby jobs.
-      - alert: RedlockContention
-        expr: >-
-          rate(redlock_wait_duration_seconds_sum[2m])
-          / (rate(redlock_wait_duration_seconds_count[2m]) > 0.1)
-          > 0.5
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: Clients at {{ $labels.instance }} wait long for locks
-          description: >-
-            The average wait for a lock at {{ $labels.instance }} takes
-            {{ $value | humanizeDuration }}. First step: run `redlockd waits` to find the locks, and
-            check redlock_hold_duration_seconds for longer hold times.
+            First step: run `redlockd top --server` with this proxy's API address. Its CALLER table
+            shows who sends the requests and who is rejected. A rejected caller's error names the
+            limit. Slow down that caller, raise the limit, or add proxies.
 
       - alert: RedlockWaitsInVain
         expr: >-

@@ -1,6 +1,6 @@
 """Runs a healthy workload with default settings, which must raise no alarm of any kind.
 
-Every alert must pass this test. The idle and the busy phase last seconds, so each is replayed at its
+Every alert must pass this test. The idle, pool and busy phases last seconds, so each is replayed at its
 recorded rates until the slowest alert could have fired. The rolling restart is replayed once. Only
 `RedlockClockDrift` is exempt, because a few seconds give no usable estimate of a drift.
 """
@@ -37,7 +37,11 @@ from .monitoring import COUNTER, expect, run_rule_tests, series
 
 #: In seconds. The phases include the end of a waiting request, and two renewals of each lease.
 IDLE_PHASE = 11
+POOL_PHASE = 7
 BUSY_PHASE = 8
+
+POOL_WORKERS = 6
+POOL_SLOTS = 3
 
 #: The minutes of data that an alert's expression may need before its `for` duration starts.
 LONGEST_WINDOW = 15
@@ -160,10 +164,16 @@ class Workload:
         for recording in recordings:
             recording.record_phase()
 
-        self._start_application("busy")
+        # The pool runs alone at first, because the short waits of other clients would hide its own.
         has_ended = threading.Event()
         self.sandbox.callback(has_ended.set)
-        cron = start_thread(partial(self._run_cron_jobs, has_ended))
+        loops = [start_thread(partial(self._run_pool_worker, number, has_ended)) for number in range(POOL_WORKERS)]
+        time.sleep(POOL_PHASE)
+        for recording in recordings:
+            recording.record_phase()
+
+        self._start_application("busy")
+        loops.append(start_thread(partial(self._run_cron_jobs, has_ended)))
         for proxy in self._proxies:
             release_before_renewal(proxy)
         time.sleep(BUSY_PHASE)
@@ -177,7 +187,8 @@ class Workload:
             recording.pause(3 * (len(recordings) - number))
 
         has_ended.set()
-        cron.result(TIMEOUT)
+        for loop in loops:
+            loop.result(TIMEOUT)
         self._stop_clients()
         for recording in recordings:
             recording.record_once()
@@ -219,6 +230,12 @@ class Workload:
             runs = [self._start_run(urls, "-E", "0", *job) for job in jobs for urls in (self._urls, self._urls[::-1])]
             for process in runs:
                 process.wait(TIMEOUT)
+
+    def _run_pool_worker(self, number: int, has_ended: threading.Event) -> None:
+        """Runs jobs in a semaphore that is always full, so each waits about as long as a job takes."""
+        urls = self._urls if number % 2 else self._urls[::-1]
+        while not has_ended.is_set():
+            self._start_run(urls, "--slots", str(POOL_SLOTS), "transcode", "--", "sleep", "2").wait(TIMEOUT)
 
     def _start_application(self, mode: str) -> None:
         program = [sys.executable, "-B", "-u", REPO / "tests/deployment/operations/healthy_workers.py"]

@@ -119,7 +119,10 @@ class Rules(SandboxTest):
 class Dashboard(SandboxTest):
     def test_target_labels_change_no_result(self) -> None:
         """Two proxies with plain labels and two with all target labels export the same values."""
-        names = one_server(self.sandbox, *PATIENT).proxy.scrape()
+        access = self.directory / "access.toml"
+        access.write_text("anybody = { operate = true }")
+        optional = ["--metrics-prefixes", "a/,b/", "--access-file", access, "--access-protect-metrics=true"]
+        names = one_server(self.sandbox, *PATIENT, *optional).proxy.scrape()
         plain = []
         for instance in ("p1", "p2"):
             for name in ["up", *names]:
