@@ -6,15 +6,15 @@ import contextlib
 import os
 import select
 import signal
-import socket
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
+
+from harness import CheckFailed, Redis, Sandbox
 
 ROOT = Path(__file__).resolve().parents[2]
 NODE_COUNT = 5
@@ -58,7 +58,7 @@ def run_benchmark(main: Callable[[], None]) -> None:
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     try:
         main()
-    except (BenchmarkError, OSError, subprocess.SubprocessError) as error:
+    except (BenchmarkError, CheckFailed, OSError, subprocess.SubprocessError) as error:
         sys.exit(f"error: {error}")
 
 
@@ -144,19 +144,9 @@ def _wait_until_ready(address: str) -> None:
 @contextlib.contextmanager
 def start_redis(*options: str) -> Iterator[tuple[int, int]]:
     """Runs a Redis server. Yields its process ID and port."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    with tempfile.TemporaryDirectory() as directory:
-        log = Path(directory, "log")
-        log.touch()
-        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "no"]
-        with running([*command, "--dir", directory, "--logfile", str(log), *options]) as process:
-            deadline = time.monotonic() + START_TIMEOUT
-            while "Ready to accept connections" not in log.read_text():
-                if process.poll() is not None or time.monotonic() > deadline:
-                    raise BenchmarkError(f"redis-server did not start:\n{log.read_text()}")
-                time.sleep(0.02)
-            yield process.pid, port
+    with Sandbox() as sandbox:
+        redis = Redis(sandbox, "--save", "", *options)
+        yield redis.process.pid, redis.port
 
 
 def call_redis(port: int, *command: str) -> str:

@@ -2,17 +2,19 @@
 
 import contextlib
 import os
-import random
-import socket
 import subprocess
-import tempfile
+import sys
 import unittest
 import uuid
+from pathlib import Path
 
 from cluster import PROGRAM, Proxy
 from mock_proxy import until
 
 import redlockd
+
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests"))
+from harness import Redis, Sandbox
 
 try:
     import redis
@@ -24,31 +26,8 @@ except ImportError:
 IS_FULL = "MIGRATION_FULL" in os.environ
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
-def stable_port():
-    """Returns a free port below the ephemeral range, which no connection takes during a restart."""
-    while True:
-        port = random.randrange(10_000, 20_000)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
-
-
 def connect(port, is_cluster=False, module=redis, **options):
     return (module.RedisCluster if is_cluster else module.Redis)(host="127.0.0.1", port=port, **options)
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
-def has_loaded(port):
-    with connect(port) as client:
-        return not client.info("persistence")["loading"]
 
 
 class Deployment:
@@ -60,7 +39,9 @@ class Deployment:
     def __init__(self, *flags, is_cluster=False):
         self._servers = {}
         self.is_cluster = is_cluster
-        with contextlib.ExitStack() as self._stack:
+        self._stack = Sandbox()
+        with contextlib.ExitStack() as on_failure:
+            on_failure.push(self._stack)
             self.port = self._start_cluster() if is_cluster else self.start_redis()
             address = f"127.0.0.1:{self.port}"
             url = f"redis+cluster://{address}" if is_cluster else f"redis://{address}/{self.DATABASE}"
@@ -68,11 +49,12 @@ class Deployment:
             subprocess.run([PROGRAM, "bootstrap", *nodes], env={}, check=True, capture_output=True)
 
             self._proxy_arguments = ["serve", *nodes, "--drain-delay", "0s"]
-            self.proxy = self._stack.enter_context(Proxy(*self._proxy_arguments, listen=f"127.0.0.1:{stable_port()}"))
+            listen = f"127.0.0.1:{self._stack.reserve_port()}"
+            self.proxy = self._stack.enter_context(Proxy(*self._proxy_arguments, listen=listen))
             self.client = self._stack.enter_context(redlockd.Client(self.proxy.url))
             self.wait_until_ready()
             self.redis = self._stack.enter_context(self.connect())
-            self._stack = self._stack.pop_all()
+            on_failure.pop_all()
 
     def close(self):
         self._stack.close()
@@ -95,31 +77,22 @@ class Deployment:
 
     def restart_redis(self):
         """Restarts a single server cleanly, with all its data."""
-        server, directory = self._servers[self.port]
+        server = self._servers[self.port]
         self.redis.config_set("save", "3600 1")
         self.redis.connection_pool.disconnect()
-        server.terminate()
-        server.wait()
-        self._run_redis(self.port, server.args, directory)
+        server.process.stop(grace=60)
+        server.start()
 
     def start_redis(self, *options):
-        port = stable_port()
-        directory = self._stack.enter_context(tempfile.TemporaryDirectory())
-        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", *options]
-        self._run_redis(port, command, directory)
-        return port
-
-    def _run_redis(self, port, command, directory):
-        server = self._stack.enter_context(subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL))
-        self._stack.callback(server.kill)
-        self._servers[port] = server, directory
-        until("Redis to respond", lambda: is_listening(port) and has_loaded(port))
+        server = Redis(self._stack, "--save", "", *options)
+        self._servers[server.port] = server
+        return server.port
 
     def _start_cluster(self):
         members = []
         shards = []
         for epoch, slots in enumerate([(0, 5460), (5461, 10922), (10923, 16383)], 1):
-            bus = free_port()
+            bus = self._stack.reserve_port()
             port = self.start_redis("--cluster-enabled", "yes", "--cluster-port", str(bus))
             shard = self._stack.enter_context(connect(port))
             shard.execute_command("CLUSTER", "SET-CONFIG-EPOCH", epoch)
