@@ -67,9 +67,10 @@ export class LeaseRenewer {
     const now = context.clock.now();
     this.#maxHoldEnd = now + spec.atMostFor;
     this.#minHoldEnd = now + spec.atMostEvery;
-    this.#renewedAt = this.#renewedAtBefore = grant.sent;
+    // The TTL starts after the wait, so the first renewal counts from there.
+    this.#renewedAt = this.#renewedAtBefore = Math.min(Math.max(grant.sent, grant.expiry - spec.ttl), now);
     this.deadline = Deadline.from(context.clock, spec.notice, Math.min(this.#expiry, this.#maxHoldEnd), cell);
-    this.#dueAt = grant.sent + spec.ttl / 3;
+    this.#dueAt = this.#renewedAt + spec.ttl / 3;
     this.#cancelTimer.renewal = context.scheduler.schedule(this, this.#dueAt);
     this.#watchExpiry();
     if (spec.atMostFor === Infinity) return;

@@ -99,6 +99,12 @@ test("a waiter stays at a proxy that responds to health checks", async () => {
   assert.deepEqual([sim.times("Acquire"), sim.times("Check")], [[0], [2_000, 4_000]]);
 });
 
+test("a wait does not count towards the first renewal, but a slow attempt does", async () => {
+  await acquire({ wait: 60_000, ttl: 9_000 }, { Acquire: delayed(5_000, granted({ servedFor: "5s", validity: "8s" })) });
+  await sim.advance(3_000);
+  assert.deepEqual(sim.times("Renew"), [7_000]);
+});
+
 test("an acquire that is cancelled during backoff is not retried", async () => {
   const cancel = new AbortController();
   sim.sleep(100).then(() => cancel.abort());

@@ -98,7 +98,7 @@ class LeaseState:
 
     @property
     def renewed(self) -> float:
-        """The send time of the last successful renewal, or of the acquire request."""
+        """The send time of the last successful renewal, or the start of the first TTL."""
         return self._row[_RENEWED]
 
     @property

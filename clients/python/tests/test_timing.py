@@ -205,6 +205,13 @@ class Timing(TimingTestCase):
         self.assertEqual(self.times("first", "Check"), [3.5, 5.5])
         self.assertEqual(self.times("second", "Acquire"), [])
 
+    def test_a_wait_does_not_count_towards_the_first_renewal_but_a_slow_attempt_does(self) -> None:
+        grant = {**GRANTED["granted"], "servedFor": "5s", "validity": "2.5s"}
+        self.first["Acquire"] = [TRIAL, (5, {"granted": grant})]
+        self.acquire(wait=60)
+        self.advance(0.75)
+        self.assertEqual(self.times("first", "Renew"), [7])
+
     def test_waiter_leaves_a_proxy_without_a_quorum(self) -> None:
         self.first["Acquire"], self.first["Check"] = HANG, (0, {"status": "NOT_SERVING"})
         self.acquire(wait=60)

@@ -63,7 +63,7 @@ class TimedAcquisition(Acquisition):
 
     def granted_at(self, state: LeaseState) -> float:
         """Returns when the proxy sent the grant, which a blocked process reads much later."""
-        return state.renewed + parse_duration(self._response["granted"].get("servedFor"))
+        return state.end - parse_duration(self._response["granted"].get("validity"))
 
     async def _send(self, proxy: Proxy, fields: Message, wait: float) -> tuple[float, Message]:
         sent, self._response = await super()._send(proxy, fields, wait)
