@@ -205,6 +205,8 @@ tests:
   - name: "RedlockCertificateEnds: fires within 14 days of expiry and resolves after a rotation"
     interval: 1m
     input_series:
+      - series: 'redlock_tls_certificate_start_seconds{job="redlockd",instance="p1:9464"}'
+        values: '-30000000x3'
       - series: 'redlock_tls_certificate_end_seconds{job="redlockd",instance="p1:9464"}'
         values: '1209660x2 9000000'
     alert_rule_test:
@@ -224,16 +226,16 @@ tests:
                 them without a restart.
       - { eval_time: 3m, alertname: RedlockCertificateEnds, exp_alerts: [] }
 
-  - name: "RedlockCertificateEnds: fires only in the last fifth of a short lifetime"
+  - name: "RedlockCertificateEnds: fires only in the last 4 % of a short lifetime"
     interval: 1m
     input_series:
       - series: 'redlock_tls_certificate_start_seconds{job="redlockd",instance="p1:9464"}'
-        values: '0x9'
+        values: '0x49'
       - series: 'redlock_tls_certificate_end_seconds{job="redlockd",instance="p1:9464"}'
-        values: '600x9'
+        values: '3000x49'
     alert_rule_test:
-      - { eval_time: 8m, alertname: RedlockCertificateEnds, exp_alerts: [] }
-      - eval_time: 9m
+      - { eval_time: 48m, alertname: RedlockCertificateEnds, exp_alerts: [] }
+      - eval_time: 49m
         alertname: RedlockCertificateEnds
         exp_alerts:
           - exp_labels:
@@ -285,16 +287,16 @@ tests:
                 its Sentinels, and a client certificate in nodes.tls_cert_file and
                 nodes.tls_key_file. The proxy reads both again within 5 minutes.
 
-  - name: "RedlockNodeCertificateEnds: fires only in the last fifth of a short lifetime"
+  - name: "RedlockNodeCertificateEnds: fires only in the last 4 % of a short lifetime"
     interval: 1m
     input_series:
       - series: 'redlock_node_certificate_start_seconds{job="redlockd",instance="p1:9464",node="r1:6379",side="client"}'
-        values: '0x9'
+        values: '0x49'
       - series: 'redlock_node_certificate_end_seconds{job="redlockd",instance="p1:9464",node="r1:6379",side="client"}'
-        values: '600x9'
+        values: '3000x49'
     alert_rule_test:
-      - { eval_time: 8m, alertname: RedlockNodeCertificateEnds, exp_alerts: [] }
-      - eval_time: 9m
+      - { eval_time: 48m, alertname: RedlockNodeCertificateEnds, exp_alerts: [] }
+      - eval_time: 49m
         alertname: RedlockNodeCertificateEnds
         exp_alerts:
           - exp_labels:

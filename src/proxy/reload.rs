@@ -80,8 +80,7 @@ fn access(
     Ok(Some(Arc::new(file)))
 }
 
-/// Returns a warning if the certificate chain has expired, or is in the last fifth of its lifetime
-/// and expires within 30 days.
+/// Returns a warning if the certificate chain has expired, or its renewal is overdue.
 pub fn certificate_expiry_warning(tls: &ServerTls) -> Option<String> {
     super::certificate_expiry::warning("tls.cert_file", tls.validity()?, "clients")
 }

@@ -76,13 +76,13 @@ groups:
             The proxy refuses to start if locks would be unsafe, and `redlockd check` reports the
             cause.
 
-      # A certificate is overdue in the last fifth of its lifetime, but for at most 14 days. The end
-      # is 0 without TLS, and proxies before 0.1.9 export no start.
+      # Vault Agent renews after about 90 % of the lifetime. A certificate is overdue in the last
+      # 4 %, but for at most 14 days. The end is 0 without TLS.
       - alert: RedlockCertificateEnds
         expr: >-
-          (redlock_tls_certificate_end_seconds > 0) - time() < 14 * 86400
-          unless redlock_tls_certificate_end_seconds - time()
-          >= (redlock_tls_certificate_end_seconds - redlock_tls_certificate_start_seconds) / 5
+          (redlock_tls_certificate_end_seconds > 0) - time()
+          < clamp_max((redlock_tls_certificate_end_seconds - redlock_tls_certificate_start_seconds) / 25,
+          14 * 86400)
         for: 0m
         labels:
           severity: warning
@@ -97,7 +97,7 @@ groups:
       - alert: RedlockNodeCertificateEnds
         expr: >-
           (redlock_node_certificate_end_seconds > 0) - time()
-          < clamp_max((redlock_node_certificate_end_seconds - redlock_node_certificate_start_seconds) / 5,
+          < clamp_max((redlock_node_certificate_end_seconds - redlock_node_certificate_start_seconds) / 25,
           14 * 86400)
         for: 0m
         labels:

@@ -88,8 +88,32 @@ fn check_warns_about_each_chain_that_should_have_been_renewed() {
 }
 
 #[test]
-fn check_accepts_short_lived_certificates_in_the_middle_of_their_lifetime() {
-    let output = TlsSetup::new([period(3, 3), period(3, 3), period(3, 3)]).check();
+fn check_accepts_certificates_whose_renewal_by_vault_is_not_overdue() {
+    let output = TlsSetup::new([period(19, 1), period(19, 1), period(19, 1)]).check();
 
     assert_eq!(output.stderr, "");
+}
+
+#[tokio::test]
+async fn an_expired_server_certificate_is_logged_once() {
+    let files = Certificates::new();
+    files.sign_for_period(period(10, 0).start..period(1, 0).start, &files.cert, &files.key);
+    let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path.to_str().unwrap());
+    let port = free_port().to_string();
+    let tls = ["--tls-port", &port, "--tls-cert-file", cert, "--tls-key-file", key];
+    let _redis = Redis::start(&[&tls[..], &["--tls-auth-clients", "no"]].concat());
+
+    let builder = Proxy::builder().urls(&[format!("rediss://127.0.0.1:{port}")]).patient();
+    let proxy = builder.flags(&["--nodes-tls-ca-file", ca]).spawn().await;
+
+    // The backoff spreads these attempts over several seconds.
+    until("ten failed connections", || async {
+        let failures = proxy.metric_sum("redlock_node_errors_total", r#"kind="connect""#).await;
+        (failures >= 10.0).then_some(())
+    })
+    .await;
+
+    let log = proxy.log();
+    let outages = log.lines().filter(|line| line.contains("node is down"));
+    assert_eq!(outages.filter(|line| line.contains("certificate expired")).count(), 1, "{log}");
 }

@@ -7,7 +7,8 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use redlock_types::tls_error::{self, TlsOptionNames, TlsProblem};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
+use x509_parser::time::ASN1Time;
 
 use super::validity::ValidityPeriod;
 use super::{TlsError, add_ca_certificates, certificates, file_error, private_key};
@@ -100,17 +101,32 @@ pub(crate) fn describe_io_error(error: &std::io::Error) -> Arc<str> {
         server_name: "the host of the Redis URL",
         plaintext_scheme: "redis://",
     };
-    let mut text = tls_error::describe(&error.to_string());
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    let mut text = cause
+        .and_then(describe_date_error)
+        .unwrap_or_else(|| tls_error::describe(&error.to_string()));
     if let Some(problem) = TlsProblem::of(&error.to_string()) {
         text = format!("{text}; {}", problem.remedy(&KEYS));
     }
 
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     if let Some(rustls::Error::InvalidCertificate(_)) = cause {
         text += ". If the provider publishes no CA, add ?ssl_cert_reqs=none to the URL, which lets \
                  anyone on the network path impersonate the server";
     }
     text.into()
+}
+
+/// Describes a certificate that is outside its validity period. The text of rustls contains the
+/// current time, so each attempt would seem to have a new cause.
+fn describe_date_error(error: &rustls::Error) -> Option<String> {
+    let rustls::Error::InvalidCertificate(error) = error else { return None };
+    let (problem, time) = match error {
+        CertificateError::ExpiredContext { not_after, .. } => ("expired at", not_after),
+        CertificateError::NotValidYetContext { not_before, .. } => ("not valid until", not_before),
+        _ => return None,
+    };
+    let time = ASN1Time::from_timestamp(time.as_secs().try_into().ok()?).ok()?;
+    Some(format!("invalid peer certificate: certificate {problem} {time}"))
 }
 
 /// Builds a client configuration that trusts `ca`, or the system's CAs if it is `None`. `identity`

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use rustls::pki_types::{CertificateDer, UnixTime};
-use webpki::{EndEntityCert, KeyUsage};
+use rustls::pki_types::CertificateDer;
+use x509_parser::time::ASN1Time;
 
 /// The longest time before a certificate's expiry at which a warning is due.
 const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -25,29 +25,18 @@ impl ValidityPeriod {
     }
 
     pub(super) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let certificate = EndEntityCert::try_from(certificate).ok()?;
-        // webpki has no accessors for these times. It checks them first, so verifying outside of
-        // the period fails with an error that contains one.
-        let bound_near = |seconds| {
-            let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            let usage = KeyUsage::server_auth();
-            match certificate.verify_for_usage(&[], &[], &[], time, usage, None, None) {
-                Err(
-                    webpki::Error::CertNotValidYet { not_before: bound, .. }
-                    | webpki::Error::CertExpired { not_after: bound, .. },
-                ) => Some(Duration::from_secs(bound.as_secs())),
-                _ => None,
-            }
-        };
-        Some(Self { start: bound_near(0).unwrap_or_default(), end: bound_near(u64::MAX)? })
+        let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+        let unix = |time: ASN1Time| Duration::from_secs(time.timestamp().max(0).unsigned_abs());
+        let validity = parsed.validity();
+        Some(Self { start: unix(validity.not_before), end: unix(validity.not_after) })
     }
 
     /// Returns whether the certificate has expired or should have been renewed at the time `now`.
     ///
-    /// Automatic renewals usually leave a third of the lifetime or more, so a fifth is overdue.
+    /// Vault Agent renews after about 90 % of the lifetime, so only the last 4 % are overdue.
     pub fn needs_renewal(self, now: Duration) -> bool {
         let lifetime = self.end.saturating_sub(self.start);
-        now + MAX_WARNING_PERIOD.min(lifetime / 5) > self.end
+        now + MAX_WARNING_PERIOD.min(lifetime / 25) > self.end
     }
 }
 
@@ -78,8 +67,8 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_is_needed_in_the_last_fifth_but_at_most_for_30_days() {
-        for (lifetime, last_quiet_day) in [(5, 4), (90, 72), (365, 335)] {
+    fn a_renewal_is_needed_in_the_last_4_percent_but_at_most_for_30_days() {
+        for (lifetime, last_quiet_day) in [(25, 24), (100, 96), (1_000, 970)] {
             let period = ValidityPeriod { start: days(100), end: days(100 + lifetime) };
             let limit = days(100 + last_quiet_day);
 
