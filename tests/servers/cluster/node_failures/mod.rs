@@ -8,6 +8,7 @@ mod cancel;
 mod full_servers;
 mod late_replies;
 mod node_outages;
+mod refused_writes;
 mod renewal;
 mod restart;
 mod retry;

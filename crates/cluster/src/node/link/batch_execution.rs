@@ -146,7 +146,7 @@ impl NodeLink {
     /// Sends a batch of lock releases. If the server rejects the batch, retries each half
     /// separately to find the offending releases.
     ///
-    /// A release that is rejected on its own is dropped, and its key expires by TTL.
+    /// A release that is rejected on its own is dropped, unless the server accepts no writes at all.
     async fn bisect_releases(
         &self,
         connection: &dyn Connection,
@@ -165,8 +165,9 @@ impl NodeLink {
                     return Err(why);
                 }
                 Err(refused) if part.len() < 2 => {
-                    self.observer
-                        .on_error(NodeErrorKind::ServerError(refused.to_string().into()).label());
+                    let error = refused.to_string();
+                    self.refused_releases.keep(&part[0].op, part[0].posted_at, &error);
+                    self.observer.on_error(NodeErrorKind::ServerError(error.into()).label());
                 }
                 Err(_) => {
                     let rest = part.split_off(part.len() / 2);

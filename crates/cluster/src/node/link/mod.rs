@@ -23,6 +23,7 @@ use crate::node::{Node, Operation, ReplyMetadata, ServerInfo};
 use operation_queue::{
     DiscardReplyHandler, OperationQueue, QueuePermit, Reachability, ReplyHandler,
 };
+use refused_releases::RefusedReleases;
 use subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
 use write_probe::WriteProbe;
 
@@ -36,6 +37,7 @@ mod loss_history;
 mod opening;
 pub mod operation_queue;
 mod overdue_calls;
+mod refused_releases;
 mod reply_delivery;
 pub mod subscription;
 pub mod write_probe;
@@ -202,6 +204,7 @@ pub struct NodeLink {
     call_timed_out: Notify,
     change: Arc<MembershipUpdateHandler>,
     writes: Arc<WriteProbe>,
+    refused_releases: RefusedReleases,
     announcer: SettingsInUseAnnouncer,
     identity: Arc<identity_check::IdentityCheck>,
     /// Whether the node may store ended leases, which a renewal must not extend.
@@ -289,6 +292,7 @@ impl NodeLink {
             call_timed_out: Notify::new(),
             change,
             writes: Arc::default(),
+            refused_releases: RefusedReleases::default(),
             announcer: SettingsInUseAnnouncer::default(),
             identity: Arc::default(),
             withholds_renewals: AtomicBool::new(false),
@@ -613,6 +617,13 @@ impl NodeLink {
 
         if self.writes.take_change() {
             self.observer.on_write_refusal(self.writes.refused().as_deref());
+        }
+
+        // A server that is out of memory still deletes keys.
+        if self.writes.refused().is_none() || self.writes.is_full() {
+            for (release, posted_at) in self.refused_releases.take(now, self.timing.release_lives) {
+                self.queue.submit(release, Arc::new(DiscardReplyHandler), posted_at);
+            }
         }
 
         let is_periodic = self.membership.is_some() || self.writes.tests_acquires();

@@ -73,8 +73,9 @@ impl NodeLink {
             if let Reply::Unknown(why) = &reply {
                 let is_expected = eligibility.vote.is_err() && lacks_counters(&why.kind);
                 self.observer.on_error(if is_expected { "no_vote" } else { why.kind.label() });
-                if let NodeErrorKind::ServerError(_) = why.kind {
+                if let NodeErrorKind::ServerError(error) = &why.kind {
                     self.writes.suspect();
+                    self.refused_releases.keep(&entry.op, entry.posted_at, error);
                 }
             }
             if let Reply::Released { heard: None } = &reply {
