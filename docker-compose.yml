@@ -15,8 +15,9 @@
 
 x-redis: &redis
   image: redis:7
-  # Syncs every write to disk and never evicts keys.
-  command: ["redis-server", "--appendonly", "yes", "--appendfsync", "always", "--maxmemory-policy", "noeviction"]
+  # Syncs every write to disk, never evicts keys, and accepts writes after a failed snapshot.
+  command: ["redis-server", "--appendonly", "yes", "--appendfsync", "always", "--maxmemory-policy", "noeviction",
+            "--stop-writes-on-bgsave-error", "no"]
   restart: unless-stopped
 
 x-proxy: &proxy

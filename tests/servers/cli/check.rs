@@ -142,6 +142,21 @@ fn a_server_with_snapshots_is_not_shown_as_without_persistence() {
     assert_contains(&output.stdout, &["noeviction   no-aof "]);
 }
 
+#[tokio::test]
+async fn a_counter_server_that_a_failed_snapshot_would_stop_is_reported() {
+    let cluster = healthy_cluster(3).await;
+    for server in [&cluster.nodes[0], cluster.counter()] {
+        server.cli(&["CONFIG", "SET", "save", "3600 1"]);
+    }
+
+    let output = check_urls(&cluster.urls(), cluster.counter());
+    assert_eq!((output.code, output.stdout.matches("\"snapshots\"").count()), (0, 1));
+    assert_contains(&output.stdout, &["stop-writes-on-bgsave-error"]);
+
+    cluster.counter().cli(&["CONFIG", "SET", "stop-writes-on-bgsave-error", "no"]);
+    assert!(!check_urls(&cluster.urls(), cluster.counter()).stdout.contains("snapshots"));
+}
+
 #[test]
 fn one_server_listed_twice_is_found_through_different_addresses() {
     // A bootstrapped server stores its name, so a second name would be another finding.

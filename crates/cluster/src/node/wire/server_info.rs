@@ -10,11 +10,13 @@ use super::resp::{RespReply, RespValue};
 use crate::node::{ConnectionError, ServerInfo, ServerSettings};
 
 /// The Redis settings that the proxy reads with `CONFIG GET` when it connects to a server.
-pub(in crate::node) const SETTINGS: [&str; 5] = [
+pub(in crate::node) const SETTINGS: [&str; 7] = [
     "maxmemory-policy",
     "appendonly",
     "appendfsync",
     "no-appendfsync-on-rewrite",
+    "save",
+    "stop-writes-on-bgsave-error",
     "repl-backlog-ttl",
 ];
 
@@ -110,6 +112,8 @@ pub(in crate::node) fn settings(
         append_only: next(),
         fsync: next(),
         no_fsync_on_rewrite: next(),
+        save: next(),
+        stop_writes_on_bgsave_error: next(),
     };
     (settings, next().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs))
 }
