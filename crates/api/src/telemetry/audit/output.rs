@@ -2,21 +2,15 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write, stdout};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The audit log's destination: a file, which can be rotated at any time, or standard output.
-pub(super) enum AuditOutput {
-    File { path: PathBuf, file: File },
-    Stdout,
-}
-
-/// Writes to standard output and flushes, so that success means the data has left the process.
-fn write_stdout(bytes: &[u8]) -> io::Result<usize> {
-    let mut out = stdout().lock();
-    out.write_all(bytes)?;
-    out.flush()?;
-    Ok(bytes.len())
+pub(super) struct AuditOutput {
+    /// The file's path, or `None` for standard output.
+    path: Option<PathBuf>,
+    file: File,
 }
 
 impl AuditOutput {
@@ -24,18 +18,19 @@ impl AuditOutput {
     /// because it contains lock and caller names.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         if path == Path::new("-") {
-            return Ok(Self::Stdout);
+            // The buffer of `Stdout` would hide how much of a failed write is lost.
+            return Ok(Self { path: None, file: stdout().as_fd().try_clone_to_owned()?.into() });
         }
         let file = OpenOptions::new().create(true).append(true).mode(0o640).open(path)?;
-        Ok(Self::File { path: path.to_owned(), file })
+        Ok(Self { path: Some(path.to_owned()), file })
     }
 
     /// Reopens the path if it no longer refers to the open file. On error, entries keep going to
     /// the old file.
     pub(super) fn reopen_if_rotated(&mut self) -> io::Result<()> {
-        let Self::File { path, file } = self else { return Ok(()) };
-        let ours = file.metadata()?;
-        let is_same_file = std::fs::metadata(&*path)
+        let Some(path) = &self.path else { return Ok(()) };
+        let ours = self.file.metadata()?;
+        let is_same_file = std::fs::metadata(path)
             .is_ok_and(|there| (there.dev(), there.ino()) == (ours.dev(), ours.ino()));
         if !is_same_file {
             *self = Self::open(path)?;
@@ -48,12 +43,7 @@ impl AuditOutput {
     pub(super) fn write(&mut self, bytes: &[u8]) -> (usize, io::Result<()>) {
         let mut written = 0;
         while written < bytes.len() {
-            let rest = &bytes[written..];
-            let result = match self {
-                Self::File { file, .. } => file.write(rest),
-                Self::Stdout => write_stdout(rest),
-            };
-            match result {
+            match self.file.write(&bytes[written..]) {
                 Ok(0) => return (written, Err(io::ErrorKind::WriteZero.into())),
                 Ok(count) => written += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

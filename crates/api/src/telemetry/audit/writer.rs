@@ -199,7 +199,7 @@ impl AuditWriter {
             at: self.env.wall_clock(),
         };
         self.append(&entry, missing);
-        if self.write().is_err() {
+        if let Err((1.., _)) = self.write() {
             self.dropped.fetch_add(missing, Ordering::Relaxed);
         }
     }
@@ -248,7 +248,8 @@ impl AuditWriter {
         if let Some(last) = stored.last() {
             self.is_torn = *last != b'\n';
         }
-        let lost = lost.iter().filter(|byte| **byte == b'\n').count() as u64;
+        // A leading line feed ends a line that is complete, or that has already been counted.
+        let lost = lost.iter().skip(1).filter(|byte| **byte == b'\n').count() as u64;
         self.buffer.clear();
 
         let was_broken = std::mem::replace(&mut self.is_broken, outcome.is_err());
