@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use redlockd_cli::output;
 
@@ -40,7 +41,7 @@ pub fn run(args: ServeArgs) -> ExitCode {
         // The running proxy logs those warnings itself.
         Ok(_) => {
             let has_file = args.config_file().is_some_and(Path::is_file);
-            let source = ConfigSource { read: Box::new(move || args.layers()), has_file };
+            let source = ConfigSource { read: Arc::new(move || args.layers()), has_file };
             ProxyProcess::new(config, layers, Some(source)).serve(None)
         }
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd_cluster::file_access::off_thread;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::tls::server::ServerTls;
 use redlockd_engine::membership::preflight::PLAINTEXT_TOKENS;
@@ -109,32 +110,57 @@ pub async fn run_reloader(
     reload: Arc<Notify>,
     coordinator: Arc<NodeGroupRouter>,
 ) {
-    while tls[0].is_some() || rules.needs_credentials() {
-        if let Some(period) = tls.iter().flatten().find_map(|tls| tls.validity()) {
-            coordinator.metrics().certificate_start(period.start);
-            coordinator.metrics().certificate_expiry(period.end);
-        }
+    if tls[0].is_none() && !rules.needs_credentials() {
+        return;
+    }
 
-        // Both a notification and the timeout trigger a check.
-        let _ = tokio::time::timeout(RELOAD_INTERVAL, reload.notified()).await;
-
-        if let Some(audit) = &rules.audit {
-            audit.reopen_if_rotated();
+    let metrics = coordinator.metrics();
+    let report = |file: &str, outcome: Option<Result<(), String>>| {
+        if let Some(outcome) = outcome {
+            audit_reload(&rules, file, outcome.err().as_deref());
         }
-        // Both ports use the same certificate files, so report only one result.
-        if let Some(outcome) = tls.iter().flatten().find_map(|tls| tls.reload()) {
-            audit_reload(&rules, "tls.cert_file", outcome.err().as_deref());
-        }
-        if let Some(access) = &rules.file
-            && let Some(outcome) = access.reload()
-        {
-            audit_reload(&rules, "access.file", outcome.err().as_deref());
-        }
-
         let is_access_rejected = rules.file.as_ref().is_some_and(|access| access.is_rejected());
         let is_tls_rejected = tls.iter().flatten().any(|tls| tls.is_rejected());
-        coordinator.metrics().files_rejected(is_access_rejected, is_tls_rejected);
-    }
+        metrics.files_rejected(is_access_rejected, is_tls_rejected);
+    };
+
+    // Each kind of file has its own loop, so that a stalled one does not delay the others.
+    let [tls_due, access_due] = [Notify::new(), Notify::new()];
+    let schedule = async {
+        loop {
+            // Both a notification and the timeout trigger a check.
+            let _ = tokio::time::timeout(RELOAD_INTERVAL, reload.notified()).await;
+            if let Some(audit) = &rules.audit {
+                audit.reopen_if_rotated();
+            }
+            tls_due.notify_one();
+            access_due.notify_one();
+        }
+    };
+    let reload_tls = async {
+        while let Some(api_tls) = &tls[0] {
+            if let Some(period) = api_tls.validity() {
+                metrics.certificate_start(period.start);
+                metrics.certificate_expiry(period.end);
+            }
+
+            tls_due.notified().await;
+            let ports = tls.clone();
+            // Both ports use the same files, so only one result is reported.
+            let reload = move || {
+                let [api, admin] = ports.map(|tls| tls?.reload());
+                api.or(admin)
+            };
+            report("tls.cert_file", off_thread("the TLS files", reload).await);
+        }
+    };
+    let reload_access = async {
+        while let Some(access) = rules.file.clone() {
+            access_due.notified().await;
+            report("access.file", off_thread("the access file", move || access.reload()).await);
+        }
+    };
+    tokio::join!(schedule, reload_tls, reload_access);
 }
 
 /// Queues the audit entry for a reload of `file`. `error` is `None` if the file was accepted.

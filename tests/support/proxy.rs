@@ -109,6 +109,16 @@ impl Proxy {
         }
     }
 
+    /// Kills the proxy, and starts `command serve` with its flags and addresses in its place. The
+    /// caller chooses the standard streams.
+    pub async fn replace_with(&mut self, command: &mut std::process::Command) {
+        self.process.kill();
+        self.process.wait_for_exit().await;
+        let [grpc, http] = [self.grpc, self.http].map(|address| address.to_string());
+        command.args(["serve", "--listen", &grpc, "--metrics-listen", &http]).args(&self.args);
+        self.process = Process::spawn(command);
+    }
+
     /// Waits until `/readyz` succeeds, which works whether or not the gRPC port uses TLS.
     pub async fn ready(&self) {
         until("the proxy to be ready", || async {
@@ -247,7 +257,17 @@ impl Proxy {
         Duration::from_millis(10 * ticks)
     }
 
+    /// Returns the log, including the lines that the proxy has queued so far.
     pub fn log(&self) -> String {
+        // The writer thread sleeps only when its queue is empty.
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id()));
+        for thread in threads.into_iter().flatten().flatten() {
+            while std::fs::read_to_string(thread.path().join("stat"))
+                .is_ok_and(|stat| stat.contains("(stderr) R") || stat.contains("(stderr) D"))
+            {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
         std::fs::read_to_string(&self.log).unwrap()
     }
 }

@@ -73,5 +73,5 @@ pub fn written(text: &str) -> Result<WriteOutcome, String> {
 pub fn note(text: impl Display) {
     let shown = escape_lines(&format!("redlockd: {text}"));
     // Use a single write, so that output from concurrent commands does not interleave.
-    let _: io::Result<()> = Stderr.write_all(shown.as_bytes());
+    let _: io::Result<()> = Stderr::Notes.write_all(shown.as_bytes());
 }

@@ -1,8 +1,7 @@
 //! Tests `redlockd run` with a standard error stream that is full and has an idle reader.
 
-use std::io::{PipeReader, Write};
+use std::io::PipeReader;
 
-use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::Signal;
 use redlockd::proto::AcquireRequest;
 
@@ -12,11 +11,7 @@ use crate::support::*;
 
 /// Starts `run` with a full pipe as its standard error. Also returns the pipe's reader.
 fn spawn_unread(proxy: &Proxy, flags: &[&str], command: &[&str]) -> (Process, PipeReader) {
-    let (reader, mut writer) = std::io::pipe().unwrap();
-    fcntl(&writer, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).unwrap();
-    while writer.write(b"\n").is_ok() {}
-    fcntl(&writer, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
-
+    let (reader, writer) = full_pipe();
     (Process::spawn(run_command(&[proxy], flags, command).stderr(writer)), reader)
 }
 

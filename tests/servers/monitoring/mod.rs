@@ -15,6 +15,8 @@ use redlockd_cluster::metrics::CATALOGUE;
 
 use crate::support::*;
 
+#[cfg(target_os = "linux")]
+mod stalls;
 mod status_page;
 mod status_page_load;
 pub mod traces;

@@ -48,9 +48,10 @@ const CLUSTER_RULES: DependencyRules = &[
     ("metrics", &[]),
     ("hash", &[]),
     ("task", &[]),
-    ("tls", &["hash"]),
+    ("file_access", &[]),
+    ("tls", &["file_access", "hash"]),
     ("trace", &["metrics"]),
-    ("node", &["hash", "task", "tls"]),
+    ("node", &["file_access", "hash", "task", "tls"]),
     ("coordinator", &["hash", "metrics", "node", "task", "trace"]),
     ("groups", &["coordinator", "metrics", "node", "task"]),
 ];

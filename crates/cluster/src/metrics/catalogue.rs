@@ -128,6 +128,11 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
          means that a renewal took longer than its TTL and than the lease's remaining time.",
     ),
     (
+        "redlock_connections_refused_total",
+        MetricKind::Counter,
+        "Client connections closed because the proxy was at its connection limit.",
+    ),
+    (
         "redlock_tls_handshakes_total",
         MetricKind::Counter,
         "TLS handshakes with clients, by outcome. `plaintext` means that only one side of the \
@@ -175,6 +180,11 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         MetricKind::Gauge,
         "1 while the proxy rejects the configuration, access control or TLS files on disk, and \
          still uses their previous version.",
+    ),
+    (
+        "redlock_log_lines_dropped_total",
+        MetricKind::Counter,
+        "Log lines dropped because standard error was blocked or failed.",
     ),
     (
         "redlock_audit_dropped_total",

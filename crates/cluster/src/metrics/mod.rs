@@ -218,12 +218,14 @@ pub struct Metrics {
     renewals: Vec<Counter>,
     leases_lost: Vec<Counter>,
     handshakes: Vec<Counter>,
+    connections_refused: Counter,
     access_refusals: [Counter; 2],
     access_version: Gauge,
     access_rejected: Gauge,
     tls_rejected: Gauge,
     config_rejected: Gauge,
     audit_dropped: Counter,
+    log_lines_dropped: Counter,
     spans_dropped: Counter,
     certificate_start: Gauge,
     certificate_expiry: Gauge,
@@ -300,6 +302,7 @@ impl Metrics {
                 TlsHandshakeOutcome::ALL,
                 |label| counter!("redlock_tls_handshakes_total", "outcome" => label),
             ),
+            connections_refused: counter!("redlock_connections_refused_total"),
             access_refusals: ["false", "true"]
                 .map(|enforced| counter!("redlock_access_refusals_total", "enforced" => enforced)),
             access_version: gauge!("redlock_access_version"),
@@ -307,6 +310,7 @@ impl Metrics {
             tls_rejected: gauge!("redlock_file_rejected", "file" => "tls"),
             config_rejected: gauge!("redlock_file_rejected", "file" => "config"),
             audit_dropped: counter!("redlock_audit_dropped_total"),
+            log_lines_dropped: counter!("redlock_log_lines_dropped_total"),
             spans_dropped: counter!("redlock_spans_dropped_total"),
             certificate_start: gauge!("redlock_tls_certificate_start_seconds"),
             certificate_expiry: gauge!("redlock_tls_certificate_end_seconds"),
@@ -457,6 +461,11 @@ impl Metrics {
         self.handshakes[outcome as usize].increment(1);
     }
 
+    /// Counts a client connection that was closed at the connection limit.
+    pub fn connection_refused(&self) {
+        self.connections_refused.increment(1);
+    }
+
     /// Counts a request that the access control rules do not permit. `is_enforced` is false if the
     /// request was served anyway.
     pub fn access_refused(&self, is_enforced: bool) {
@@ -478,6 +487,11 @@ impl Metrics {
     /// Counts audit log entries that could not be written.
     pub fn audit_dropped(&self, lines: u64) {
         self.audit_dropped.increment(lines);
+    }
+
+    /// Sets the number of log lines that this process has dropped since its start.
+    pub fn log_lines_dropped(&self, total: u64) {
+        self.log_lines_dropped.absolute(total);
     }
 
     /// Counts trace spans that could not be exported.

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use redlock_types::tls_error::{self, TlsOptionNames, TlsProblem};
@@ -12,6 +12,10 @@ use x509_parser::time::ASN1Time;
 
 use super::validity::ValidityPeriod;
 use super::{TlsError, add_ca_certificates, certificates, file_error, private_key};
+use crate::file_access::off_thread;
+
+/// The interval between checks for changed files.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The paths of the PEM files for TLS connections to Redis.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,11 +28,12 @@ pub struct TlsFiles {
     pub key: Option<PathBuf>,
 }
 
-/// The TLS configuration for `rediss://` servers. Each new connection uses the current files, so
-/// certificates can be rotated without a restart.
+/// The TLS configuration for `rediss://` servers.
 pub struct NodeTls {
     files: TlsFiles,
-    loaded: Mutex<(FileStamps, LoadedFiles)>,
+    /// The stamps of the files when they were first loaded.
+    stamps: FileStamps,
+    loaded: Mutex<LoadedFiles>,
 }
 
 /// The contents of the [`TlsFiles`].
@@ -48,35 +53,49 @@ impl NodeTls {
     /// Loads the certificate and key files.
     pub fn open(files: &TlsFiles) -> Result<Self, TlsError> {
         let stamps = files.stamps();
-        Ok(Self { files: files.clone(), loaded: Mutex::new((stamps, files.read()?)) })
+        Ok(Self { files: files.clone(), stamps, loaded: Mutex::new(files.read()?) })
     }
 
     /// Returns settings that always use `loaded`.
     pub(crate) fn fixed(loaded: LoadedFiles) -> Self {
-        let files = TlsFiles::default();
-        Self { loaded: Mutex::new((files.stamps(), loaded)), files }
+        Self { files: TlsFiles::default(), stamps: [None; 3], loaded: Mutex::new(loaded) }
     }
 
-    /// Returns the TLS configuration for a new connection, reloading the certificate files if they
-    /// have changed.
-    ///
-    /// If they are invalid (half written, for example), the previous configuration stays in use.
+    /// Returns the TLS configuration for a new connection.
     pub fn config(&self) -> ClientConfig {
         self.current().config
     }
 
     pub(crate) fn current(&self) -> LoadedFiles {
-        let mut read = self.loaded.lock();
-        let stamps = self.files.stamps();
-        if read.0 != stamps {
-            match self.files.read() {
-                Ok(loaded) => *read = (stamps, loaded),
-                Err(why) => {
-                    tracing::warn!(%why, "cannot load the changed TLS files for Redis; using the previous certificates")
+        self.loaded.lock().clone()
+    }
+
+    /// Reloads the files whenever they change, so that certificates can be rotated without a
+    /// restart. If they are invalid (half written, for example), the previous ones stay in use.
+    pub async fn follow_files(self: Arc<Self>) {
+        let mut loaded_stamps = self.stamps;
+        let mut last_error = None;
+        while self.files != TlsFiles::default() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+
+            let files = self.files.clone();
+            let read = move || {
+                let stamps = files.stamps();
+                (stamps != loaded_stamps).then(|| (stamps, files.read()))
+            };
+            match off_thread("the TLS files for Redis", read).await {
+                Some((stamps, Ok(loaded))) => {
+                    *self.loaded.lock() = loaded;
+                    loaded_stamps = stamps;
+                    last_error = None;
                 }
+                Some((_, Err(why))) if last_error.as_ref() != Some(&why) => {
+                    tracing::warn!(%why, "cannot load the changed TLS files for Redis; using the previous certificates");
+                    last_error = Some(why);
+                }
+                _ => {}
             }
         }
-        read.1.clone()
     }
 }
 

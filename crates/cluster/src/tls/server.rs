@@ -113,13 +113,15 @@ impl ServerTls {
     /// on the second consecutive check that finds the same contents.
     pub fn reload(&self) -> Option<Result<(), String>> {
         let contents = self.files.contents();
-        let mut state = self.state();
-        if contents == state.contents {
-            state.invalid = None;
+        if contents == self.state().contents {
+            self.state().invalid = None;
             return None;
         }
 
-        match self.files.read(self.protocols) {
+        // Handshakes need the lock, so it is not held while a file is read.
+        let loaded = self.files.read(self.protocols);
+        let mut state = self.state();
+        match loaded {
             Ok((config, validity)) => {
                 info!(cert = %self.files.cert.display(), "reloaded the TLS certificates; new connections will use them");
                 *state = LoadedConfig { config, validity, contents, invalid: None };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::future::Either;
+use futures::future::{Either, OptionFuture};
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
@@ -83,7 +83,7 @@ pub async fn serve(
         .with_keepalive_retries(Some(3));
     let server = ApiServer {
         services,
-        listener: acceptor.listener(),
+        acceptor: acceptor.clone(),
         connections: GracefulShutdown::new(),
         http2: http2(threads.len()),
         http1: http1(),
@@ -103,13 +103,15 @@ pub async fn serve(
     }
 
     drop(incoming);
-    drop(socket);
-    server.connections.shutdown().await;
+    tokio::join!(
+        OptionFuture::from(socket.map(UnixSocketListener::close)),
+        server.connections.shutdown()
+    );
 }
 
 struct ApiServer {
     services: GrpcRouter,
-    listener: IpAddr,
+    acceptor: Arc<ConnectionAcceptor>,
     connections: GracefulShutdown,
     http2: http2::Builder<RequestExecutor>,
     http1: http1::Builder,
@@ -149,16 +151,16 @@ impl ApiServer {
     ) {
         let services = self.services.for_peer(peer);
         // Any remaining permits are reserved for clients with few connections.
-        let Some(permit) = services.connection_permit() else {
-            debug!(%peer, "connection rejected: the connection limit is reached");
-            return;
+        let permit = match services.connection_permit() {
+            Ok(permit) => permit,
+            Err(limit) => return self.acceptor.report_connection_limit(peer, limit.bound),
         };
 
         let watcher = self.connections.watcher();
         let http2 = self.http2.clone();
         let http1 = self.http1.clone();
         let ended = self.ended.clone();
-        let listener = self.listener;
+        let listener = self.acceptor.listener();
         thread.spawn(async move {
             let _permit = permit;
 

@@ -69,9 +69,9 @@ pub(super) fn explain(error: &str, url: &str) -> String {
 
 impl ServerAddress {
     /// Returns a likely reason for a rejected login, or `None` if the credentials look normal.
-    pub(in crate::node) fn login_hint(&self) -> Option<&'static str> {
-        match self.password.as_ref().map(super::Password::read) {
-            Some(Ok(password)) if password.trim() != &*password => {
+    pub(in crate::node) fn login_hint(&self, password: Option<&str>) -> Option<&'static str> {
+        match password {
+            Some(password) if password.trim() != password => {
                 Some("the password starts or ends with whitespace, which is sent as a part of it")
             }
             None if self.username.is_some() => Some(
@@ -130,13 +130,17 @@ mod tests {
         for url in ["redis://pa55@a", "redis+cluster://pa55@a", "redis+unix://pa55@/socket"] {
             let address = ServerAddress::parse_nodes(url).unwrap().remove(0);
             assert!(!format!("{address} {address:?}").contains("pa55"), "{url}");
-            assert!(address.login_hint().unwrap().contains("colon"), "{url}");
+            assert!(address.login_hint(None).unwrap().contains("colon"), "{url}");
         }
     }
 
     #[test]
     fn whitespace_around_a_password_is_named() {
-        let hint = |url| ServerAddress::parse(url).unwrap().login_hint();
+        let hint = |url| {
+            let address = ServerAddress::parse(url).unwrap();
+            let password = address.password.as_ref().map(|password| password.read().unwrap());
+            address.login_hint(password.as_deref())
+        };
         assert!(hint("redis://:pw%20@a").unwrap().contains("whitespace"));
         assert_eq!([hint("redis://u:p%20w@a"), hint("redis://a")], [None, None]);
     }

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
+use super::password_reads;
 use crate::node::OpenError;
 use crate::node::address::{Password, ServerAddress};
 use crate::node::pipeline::CommandTransport;
@@ -54,7 +55,15 @@ where
     E: From<OpenError> + Display,
     Attempt: Future<Output = Result<T, E>>,
 {
-    let password = address.password.as_ref().map(Password::read).transpose();
+    let password = match &address.password {
+        None => Ok(None),
+        Some(Password::Text(text)) => Ok(Some(text.clone())),
+        // The first login has nothing to fall back on.
+        Some(Password::File(path)) if get(address).is_none() => {
+            password_reads::read(path).await.map(Some)
+        }
+        Some(Password::File(path)) => password_reads::read_promptly(path).await.map(Some),
+    };
     let error = match &password {
         Err(why) => E::from(OpenError::other(why.as_str())),
         Ok(password) => match attempt(password.clone()).await {
@@ -93,16 +102,16 @@ pub(super) async fn follow_password_file(
     address: ServerAddress,
     mut current: Arc<str>,
 ) {
-    let Some(file @ Password::File(path)) = &address.password else { return };
+    let Some(Password::File(path)) = &address.password else { return };
     // A pipe can be read only once.
-    if path.exists() && !path.is_file() {
+    if password_reads::is_pipe(path) {
         return;
     }
 
     let mut refused = None;
     for poll in (0..POLLS_PER_RETRY).cycle() {
         sleep(POLL_INTERVAL).await;
-        let Ok(password) = file.read() else { continue };
+        let Ok(password) = password_reads::read(path).await else { continue };
         let is_retry = refused.as_ref() == Some(&password);
         if password == current || password.is_empty() || (is_retry && poll > 0) {
             continue;

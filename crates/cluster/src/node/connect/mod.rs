@@ -12,6 +12,7 @@ pub mod discovery;
 mod dns_watch;
 pub(super) mod gateway_slot;
 pub(crate) mod open_error;
+mod password_reads;
 mod platform;
 pub mod redis;
 pub mod socket;
