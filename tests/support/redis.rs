@@ -299,6 +299,8 @@ fn launch(
     }
     if !options.iter().any(|option| option == "--appendonly") {
         command.args(["--save", "", "--appendonly", "no"]);
+    } else {
+        command.args(["--stop-writes-on-bgsave-error", "no"]);
     }
 
     let port = port.to_string();

@@ -147,6 +147,7 @@ async fn a_counter_server_that_a_failed_snapshot_would_stop_is_reported() {
     let cluster = healthy_cluster(3).await;
     for server in [&cluster.nodes[0], cluster.counter()] {
         server.cli(&["CONFIG", "SET", "save", "3600 1"]);
+        server.cli(&["CONFIG", "SET", "stop-writes-on-bgsave-error", "yes"]);
     }
 
     let output = check_urls(&cluster.urls(), cluster.counter());
