@@ -39,7 +39,8 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before an expiry check is repeated if the nodes could not be queried.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum number of expiry checks started per maintenance run.
+/// The maximum number of leases that one maintenance run checks for expiry. It keeps simultaneous
+/// expiries from overflowing a watcher's buffer.
 const MAX_EXPIRY_CHECKS: usize = 64;
 
 /// The most time that a replaced lease can have left and still be reported as expired.
@@ -95,6 +96,9 @@ struct WatchState {
 
 /// The key of a tracked lease: the lock name, plus the lease ID for a shared holder.
 type TrackedLeaseKey = (LockName, Option<Arc<str>>);
+
+/// A lease whose expiry is being checked, with the [`TrackedLease::id`] from before the check.
+type DueLease = (TrackedLeaseKey, Option<Arc<str>>);
 
 fn mode_of(lease_key: &TrackedLeaseKey) -> HoldMode {
     if lease_key.1.is_some() { HoldMode::Shared } else { HoldMode::Exclusive }
@@ -276,6 +280,42 @@ impl WatchState {
         if !is_same_lease {
             let (name, _) = key;
             self.notify(name, &replaced_event(name, HoldMode::Exclusive, ends, now));
+        }
+    }
+
+    /// Processes the leases that an expiry check has `found` on one name, with their validities.
+    ///
+    /// Only the `due` leases can expire, because another one may have a release event in flight.
+    fn on_expiry_check(
+        &mut self,
+        due: Vec<DueLease>,
+        found: &BTreeMap<TrackedLeaseKey, Duration>,
+        now: Instant,
+    ) {
+        // Postpone the check of every reader, or each would cause another read of all of them.
+        for (lease_key, left) in found.iter().filter(|((_, reader), _)| reader.is_some()) {
+            if let Some(lease) = self.leases.get_mut(lease_key) {
+                *lease = TrackedLease::new(lease.id.take(), now + *left);
+            }
+        }
+
+        for (lease_key, id) in due {
+            // An event can have ended or replaced the lease during the query.
+            let lease = self.leases.get_mut(&lease_key).filter(|lease| lease.id == id);
+            let Some(lease) = lease else { continue };
+
+            match found.get(&lease_key) {
+                Some(left) => *lease = TrackedLease::new(id, now + *left),
+                None if lease.is_gone => {
+                    self.leases.remove(&lease_key);
+                    let (name, _) = &lease_key;
+                    self.notify(name, &WatchEvent::Expired(name.clone(), mode_of(&lease_key)));
+                }
+                None => {
+                    lease.is_gone = true;
+                    lease.check_at = now;
+                }
+            }
         }
     }
 }
@@ -498,7 +538,7 @@ impl Coordinator {
     /// `scope` is the watched name or prefix.
     async fn track_existing_leases(&self, scope: &LockSelector) {
         let found = match scope {
-            LockSelector::Name(name) => self.existing_leases(name).await,
+            LockSelector::Name(name) => self.existing_leases(name).await.unwrap_or_default(),
             LockSelector::Prefix(prefix) => self.first_pages(prefix).await,
         };
 
@@ -520,21 +560,14 @@ impl Coordinator {
         }
     }
 
-    /// Returns the leases on `name` with their remaining validity. A failed query returns none.
-    async fn existing_leases(&self, name: &LockName) -> Vec<(TrackedLeaseKey, Duration)> {
-        let Ok(status) = self.get(name).await else { return Vec::new() };
-        if status.sharers.is_empty()
-            && let Some(held) = &status.held
-        {
-            return vec![((name.clone(), None), held.left)];
-        }
-
-        let mut found = Vec::new();
-        for held in &status.sharers {
-            let lease_key = (name.clone(), Some(held.lease.to_string().into()));
-            found.push((lease_key, held.left));
-        }
-        found
+    /// Returns the leases on `name` with their remaining validity, or `None` without a quorum.
+    async fn existing_leases(&self, name: &LockName) -> Option<Vec<(TrackedLeaseKey, Duration)>> {
+        let leases = self.leases_with_values(name).await.ok()?;
+        let tracked = leases.into_iter().map(|(held, _)| {
+            let reader = (held.mode == HoldMode::Shared).then(|| held.lease.to_string().into());
+            ((name.clone(), reader), held.left)
+        });
+        Some(tracked.collect())
     }
 
     /// Lists the exclusive leases under `prefix`, up to `MAX_INITIAL_SCAN_PAGES`. Skips shared
@@ -567,7 +600,7 @@ impl Coordinator {
     /// periodically.
     pub(super) fn check_expiries(self: &Arc<Self>) {
         let now = self.env.now();
-        let mut to_check = Vec::new();
+        let mut to_check: BTreeMap<LockName, Vec<DueLease>> = BTreeMap::new();
         {
             let state = &mut *self.watches.state();
             state.tallies.retain(|_, tally| now - tally.since < TALLY_TIMEOUT);
@@ -576,48 +609,20 @@ impl Coordinator {
             for (lease_key, lease) in due.take(MAX_EXPIRY_CHECKS) {
                 // Postpone the next check so that it is not repeated while in flight.
                 lease.check_at = now + EXPIRY_RETRY_INTERVAL;
-                to_check.push(lease_key.clone());
+                let of_name = to_check.entry(lease_key.0.clone()).or_default();
+                of_name.push((lease_key.clone(), lease.id.clone()));
             }
         }
 
-        for lease_key in to_check {
+        for (name, due) in to_check {
             let coordinator = self.clone();
-            self.tasks.spawn(async move { coordinator.check_expiry(lease_key).await }.boxed());
+            self.tasks.spawn(async move { coordinator.check_expiry(&name, due).await }.boxed());
         }
     }
 
-    async fn check_expiry(&self, lease_key: TrackedLeaseKey) {
-        let before = self.watches.state().leases.get(&lease_key).map(|lease| lease.id.clone());
-        let Some(before) = before else { return };
-
-        let Ok(holding) = self.get(&lease_key.0).await else { return };
-        let held = match &lease_key.1 {
-            None => holding.held.filter(|held| held.mode == HoldMode::Exclusive),
-            Some(lease) => {
-                holding.sharers.into_iter().find(|held| held.lease.to_string() == **lease)
-            }
-        };
-
-        let now = self.env.now();
-        let state = &mut *self.watches.state();
-        let Some(lease) = state.leases.get_mut(&lease_key) else { return };
-        if lease.id != before {
-            // An event replaced the lease during the query.
-            return;
-        }
-
-        match held {
-            Some(held) => state.track_lease(lease_key, TrackedLease::new(before, now + held.left)),
-            None if lease.is_gone => {
-                state.leases.remove(&lease_key);
-                let (name, _) = &lease_key;
-                state.notify(name, &WatchEvent::Expired(name.clone(), mode_of(&lease_key)));
-            }
-            None => {
-                lease.is_gone = true;
-                lease.check_at = now;
-            }
-        }
+    async fn check_expiry(&self, name: &LockName, due: Vec<DueLease>) {
+        let Some(found) = self.existing_leases(name).await else { return };
+        self.watches.state().on_expiry_check(due, &BTreeMap::from_iter(found), self.env.now());
     }
 }
 
