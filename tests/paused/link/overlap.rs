@@ -126,6 +126,36 @@ async fn a_renewals_metadata_overlaps_with_other_locks_unless_it_reads_another_k
 }
 
 #[tokio::test(start_paused = true)]
+async fn reads_of_notes_and_of_semaphore_slots_delay_no_acquire() {
+    let key = || "lock:1".into();
+    for read in [
+        Operation::ReadNotes { key: key(), keys: "6:lock:1".into() },
+        Operation::Slots { key: key(), slots: 2, request: "".into() },
+        Operation::EstimateSlots { key: key(), slots: 2, request: "".into() },
+    ] {
+        let mut fixture = distant().await;
+        let _read = fixture.send_now(read).await;
+        fixture.send_now(set(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn markers_notes_and_searches_for_an_earlier_attempt_wait_only_for_their_own_key() {
+    let key = || "lock:1".into();
+    for op in [
+        Operation::WriterIntent { key: key(), waiter_id: "w".into(), waited_ms: 0, ms: 1 },
+        Operation::WriteNote { key: key(), text: "".into(), ms: 1, list: "index".into() },
+        Operation::Slots { key: key(), slots: 1, request: "r".into() },
+    ] {
+        let mut fixture = distant().await;
+        let _first = fixture.send_now(op.clone()).await;
+        let _other_lock = fixture.send_now(set(2)).await;
+        fixture.post(op);
+        fixture.no_call().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_membership_change_overlaps_with_nothing() {
     let mut fixture = distant().await;
     let (_, first) = fixture.send_now(set(1)).await;

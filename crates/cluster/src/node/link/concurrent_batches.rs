@@ -14,7 +14,6 @@ use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 use crate::node::Operation;
-use crate::node::reserved_keys::TURN_PREFIX;
 use crate::node::wire::script_args::MAX_BATCH;
 
 /// The minimum round-trip time to a server at which batches are sent to it concurrently.
@@ -137,9 +136,11 @@ fn order_of(op: &Operation) -> OrderingConstraint {
     match op {
         // Token requests from different proxies have no order either.
         Operation::Tokens { .. } | Operation::Replication { .. } => OrderingConstraint::Any,
-        Operation::ReadNotes { key, .. } if key.starts_with(TURN_PREFIX) => OrderingConstraint::Any,
-        Operation::WriteNote { key, .. } if key.starts_with(TURN_PREFIX) => {
-            OrderingConstraint::PerKey
+        // An earlier attempt of a request for a plain lock must be found, even if it is being resent.
+        Operation::Slots { slots: 1, .. } => OrderingConstraint::PerKey,
+        // These read only diagnostics and hints. An attempt on the slot itself decides a grant.
+        Operation::ReadNotes { .. } | Operation::Slots { .. } | Operation::EstimateSlots { .. } => {
+            OrderingConstraint::Any
         }
         // A renewal extends its own key's metadata.
         Operation::WriteMetadata { key, before: Some(before), .. } if before == key => {
@@ -155,6 +156,8 @@ fn order_of(op: &Operation) -> OrderingConstraint {
         | Operation::ReleaseShared { .. }
         | Operation::RenewShared { .. }
         | Operation::Inspect { .. }
+        | Operation::WriterIntent { .. }
+        | Operation::WriteNote { .. }
         | Operation::WriteMetadata { before: None, .. } => OrderingConstraint::PerKey,
         // The other operations are rare, and many of them use several keys or change the membership.
         _ => OrderingConstraint::Total,
