@@ -50,6 +50,12 @@ pub enum ReleaseAction<W> {
     Empty,
 }
 
+/// The state of a wait queue at the start of a read of its semaphore's free slots.
+#[derive(Clone, Copy, Debug)]
+pub struct SlotRead {
+    grants: usize,
+}
+
 /// The smoothing factor for the moving average of a lock's hold time. The newest sample has a
 /// weight of one eighth.
 const HOLD_TIME_SMOOTHING: u32 = 8;
@@ -73,6 +79,8 @@ pub struct QueuedWaiter<W> {
     ///
     /// Shared waiters may have several attempts and do not use this flag.
     trying: bool,
+    /// A free semaphore slot that the waiter attempts next, from any position in the queue.
+    offered: Option<u32>,
 }
 
 impl<W> QueuedWaiter<W> {
@@ -93,6 +101,8 @@ struct WaitQueue<W, N> {
     /// The moving average of the time between grants.
     mean_hold_time: Option<Duration>,
     last_refusal: Option<N>,
+    /// The number of grants to waiters in this queue.
+    grants: usize,
 }
 
 /// All wait queues of a proxy, by lock name.
@@ -162,13 +172,15 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
             last_grant: None,
             mean_hold_time: None,
             last_refusal: None,
+            grants: 0,
         });
         let position = queue.waiters.partition_point(|waiter| waiter.ticket < ticket);
         // A continued wait must make an attempt, which restores its writer-intent marker.
         if position == 0 {
             queue.last_refusal = None;
         }
-        queue.waiters.insert(position, QueuedWaiter { ticket, wakes, mode, slots, trying: false });
+        let waiter = QueuedWaiter { ticket, wakes, mode, slots, trying: false, offered: None };
+        queue.waiters.insert(position, waiter);
         debug_assert_eq!(queue.position(ticket), Some(position), "a queue is sorted by ticket");
 
         Ok(ticket)
@@ -244,6 +256,7 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
             queue.mean_hold_time = Some(mean);
         }
 
+        queue.grants += 1;
         queue.finish_attempt(ticket, last_refusal);
     }
 
@@ -296,8 +309,8 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
         self.spares.take(name, slots)
     }
 
-    /// Assigns a recently released semaphore slot to a queued waiter, and marks the start of its
-    /// acquire attempt.
+    /// Assigns an offered or recently released semaphore slot to a queued waiter, and marks the
+    /// start of its acquire attempt.
     ///
     /// The waiter can be at any queue position.
     pub fn try_spare(&mut self, name: &LockName, ticket: WaiterTicket) -> Option<u32> {
@@ -306,9 +319,37 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
             return None;
         }
 
-        let slot = self.spares.take(name, waiter.slots)?;
+        let slot = waiter.offered.take().or_else(|| self.spares.take(name, waiter.slots))?;
         waiter.trying = true;
         Some(slot)
+    }
+
+    /// Begins a read of a semaphore's free slots. Returns `None` if no waiter behind the head
+    /// could take an offer.
+    pub fn begin_slot_read(&self, name: &LockName) -> Option<SlotRead> {
+        let queue = self.queues.get(name)?;
+        let is_idle = |waiter: &QueuedWaiter<W>| waiter.slots > 1 && !waiter.trying;
+        queue.waiters.iter().skip(1).any(is_idle).then_some(SlotRead { grants: queue.grants })
+    }
+
+    /// Offers one of the `free` slots to each of the first waiters, and returns those to wake.
+    ///
+    /// No later waiter gets the share of one that makes its own attempt, or that was granted a slot
+    /// during the `read`.
+    pub fn offer_slots(&mut self, name: &LockName, read: SlotRead, mut free: Vec<u32>) -> Vec<W> {
+        let Some(queue) = self.queues.get_mut(name) else { return Vec::new() };
+        let still_free = free.len().saturating_sub(queue.grants.saturating_sub(read.grants));
+
+        let mut woken = Vec::new();
+        for waiter in queue.waiters.iter_mut().take(still_free) {
+            let Some(index) = free.iter().position(|slot| waiter.accepts(*slot)) else { continue };
+            let slot = free.swap_remove(index);
+            if waiter.slots > 1 && !waiter.trying {
+                waiter.offered = Some(slot);
+                woken.push(waiter.wakes.clone());
+            }
+        }
+        woken
     }
 
     /// Records that the lock might have expired or been released at another proxy. Returns the
@@ -648,6 +689,24 @@ mod tests {
         queues.on_failure(&a, second, None);
         queues.on_release(&a, 0, false);
         assert_eq!(queues.try_spare(&a, second), None, "slot 0 is never a spare");
+    }
+
+    #[test]
+    fn free_slots_are_offered_only_to_the_waiters_whose_turn_it_is() {
+        let mut queues = WaitQueues::<_, ()>::new(10);
+        let a = name("a");
+        let [granted, trying, plain, few, many, late] = [9, 8, 1, 3, 7, 6]
+            .map(|slots| queues.join(&a, slots, HoldMode::Exclusive, slots).unwrap());
+        let read = queues.begin_slot_read(&a).unwrap();
+        queues.on_grant(&a, granted, None, Duration::ZERO);
+        queues.leave(&a, granted);
+        assert!(queues.on_try(&a, trying));
+
+        assert_eq!(queues.offer_slots(&a, read, vec![5, 0, 2, 4, 3]), [3, 7]);
+        assert_eq!(
+            [plain, few, many, late].map(|who| queues.try_spare(&a, who)),
+            [None, Some(2), Some(3), None]
+        );
     }
 
     #[test]

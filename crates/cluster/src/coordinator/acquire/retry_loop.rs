@@ -241,6 +241,7 @@ async fn wait_in_queue<'a>(
             }
             WaiterAction::Fail(failure) => return Some(Err(failure)),
             WaiterAction::Attempt(source) => {
+                let is_guess = matches!(source, AttemptSource::Waiter { is_guess: true, .. });
                 let started = {
                     let starting =
                         pin!(start(coordinator, spec, queue, source, &mut permit, answer));
@@ -257,7 +258,10 @@ async fn wait_in_queue<'a>(
                     true => {
                         Box::pin(semaphore::finish(coordinator, spec, &mut collector, answer)).await
                     }
-                    false => attempt::finish(coordinator, spec, collector, answer).await,
+                    false => {
+                        let result = attempt::finish(coordinator, spec, collector, answer).await;
+                        if spec.is_semaphore() { semaphore::as_one_slot(result) } else { result }
+                    }
                 };
                 drop(permit.take());
 
@@ -269,6 +273,9 @@ async fn wait_in_queue<'a>(
                                 .update(&spec.name, grant.started(), |turn, _| turn.on_grant());
                         }
                         queue.granted(&grant);
+                        if is_guess {
+                            semaphore::offer_free_slots(coordinator, spec);
+                        }
                         return Some(Ok(grant));
                     }
                     AttemptResult::Abandoned => return None,
@@ -349,7 +356,7 @@ async fn start<'a>(
 ) -> Option<Result<Arc<VoteCollector>, AcquireError>> {
     let (slot, order) = match source {
         AttemptSource::Handover(collector) => return Some(Ok(collector)),
-        AttemptSource::Waiter { slot, order } => (slot, order),
+        AttemptSource::Waiter { slot, order, .. } => (slot, order),
     };
 
     if permit.is_none() {
@@ -559,7 +566,9 @@ enum AttemptSource {
     /// The previous holder's release has already started it.
     Handover(Arc<VoteCollector>),
     /// The waiter starts it, for this lock or semaphore slot.
-    Waiter { slot: LockName, order: FanOutOrder },
+    ///
+    /// `is_guess` is set for a semaphore whose head knows of no released slot.
+    Waiter { slot: LockName, order: FanOutOrder, is_guess: bool },
 }
 
 /// Chooses a waiter's next step.
@@ -584,6 +593,7 @@ fn next(
         return WaiterAction::Attempt(AttemptSource::Waiter {
             slot,
             order: FanOutOrder::AllAtOnce,
+            is_guess: false,
         });
     }
 
@@ -633,7 +643,8 @@ fn next(
         true => semaphore::first_slot(coordinator, spec, freed),
         false => spec.name.clone(),
     };
-    WaiterAction::Attempt(AttemptSource::Waiter { slot, order })
+    let is_guess = spec.is_semaphore() && freed.is_none();
+    WaiterAction::Attempt(AttemptSource::Waiter { slot, order, is_guess })
 }
 
 /// Reschedules the next attempt according to why the waiter was woken.

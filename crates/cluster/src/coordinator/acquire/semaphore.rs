@@ -14,6 +14,7 @@ use super::attempt::{self, AttemptResult, FanOutOrder, start_attempt};
 use super::grant::Grant;
 use super::request::{AcquireError, AcquireRequest, request_hash};
 use super::vote_collector::VoteCollector;
+use super::wait_queue::WakeReason;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::FanOut;
 use crate::node::Operation;
@@ -123,11 +124,28 @@ pub(super) async fn try_other_slots(
     result
 }
 
+/// Reads the free slots in the background, and offers them to the first waiters.
+pub(super) fn offer_free_slots(coordinator: &Arc<Coordinator>, spec: &AcquireRequest) {
+    let Some(read) = coordinator.wait_queues.queues().begin_slot_read(&spec.name) else { return };
+    let (owner, name, slots) = (coordinator.clone(), spec.name.clone(), spec.slots);
+
+    coordinator.tasks.spawn(async move {
+        let op = Operation::EstimateSlots { key: owner.key(&name), slots, request: "".into() };
+        let SlotAvailability::Free(mut free) = read_slots(&owner, slots, op).await else { return };
+        // Shuffle, or all proxies would try the same slots.
+        free.sort_by_cached_key(|_| owner.env.random());
+
+        let woken = owner.wait_queues.queues().offer_slots(&name, read, free);
+        for waiter in woken {
+            waiter.wake(WakeReason::None);
+        }
+    });
+}
+
 pub(super) async fn query_slots(
     coordinator: &Coordinator,
     spec: &AcquireRequest,
 ) -> SlotAvailability {
-    let fan_out = Arc::new(FanOut::new(SemaphoreSlotQuery::new(coordinator.quorum(), spec.slots)));
     let request = request_hash(spec).map(|hash| format!("{hash:032x}.")).unwrap_or_default().into();
     let key = coordinator.key(&spec.name);
 
@@ -137,6 +155,11 @@ pub(super) async fn query_slots(
     } else {
         Operation::Slots { key, slots: spec.slots, request }
     };
+    read_slots(coordinator, spec.slots, op).await
+}
+
+async fn read_slots(coordinator: &Coordinator, slots: u32, op: Operation) -> SlotAvailability {
+    let fan_out = Arc::new(FanOut::new(SemaphoreSlotQuery::new(coordinator.quorum(), slots)));
     coordinator.broadcast(&fan_out, coordinator.env.now(), op);
     fan_out.answer().await
 }

@@ -456,7 +456,7 @@ impl WaitQueueGuard {
         self.waiter.wake_state().handover.take()
     }
 
-    /// Claims a released semaphore slot for this waiter to try.
+    /// Claims an offered or released semaphore slot for this waiter to try.
     ///
     /// Skips slots that another waiter is taking, and marks this waiter as having an attempt in
     /// flight.
