@@ -67,3 +67,22 @@ async fn the_next_request_takes_over_the_kept_keys_and_the_last_one_releases_the
     assert!(rival.await.unwrap().is_ok());
     assert!(ms_since(ended) < 100, "{}", ms_since(ended));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_next_request_takes_over_all_kept_keys_at_once_although_they_have_waiters() {
+    let world = world(3).await;
+    let names = ["a", "b", "c", "d", "e", "f"];
+    hold(&world, named("f", spec(300_000))).await;
+    let first = world.start(part(multi_key_spec(&names), 1, MINUTE)).await;
+    let mut rivals = Vec::new();
+    for name in &names[..5] {
+        rivals.push(world.start(named(name, waiting())).await);
+    }
+    assert!(first.await.unwrap().is_err());
+
+    // One key after the other would take longer than the second for which they are kept.
+    world.set_delays(&[200; 3]);
+    let _next = world.start(part(multi_key_spec(&names), 2, MINUTE)).await;
+    sleep(Duration::from_secs(9)).await;
+    assert!(!rivals.iter().any(PendingAcquire::is_finished));
+}

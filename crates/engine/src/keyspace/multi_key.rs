@@ -36,6 +36,16 @@ pub struct KeyToLock {
     pub slots: u32,
 }
 
+impl KeyToLock {
+    /// Returns whether a waiting request leaves this key to the waiters at its proxy, if it has any.
+    ///
+    /// A retry does not, because it must replace the keys of its earlier attempt together, before
+    /// they are released.
+    pub fn defers_to_waiters(&self, is_retry: bool) -> bool {
+        self.mode == HoldMode::Exclusive && self.slots == 1 && !is_retry
+    }
+}
+
 /// Returns the ancestors of a path, root first: `//a` and `//a/b` for `//a/b/c`. Returns `None` if
 /// the name is not a path.
 pub(crate) fn ancestors(name: &str) -> Option<Vec<&str>> {
