@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::lease_round::report;
 use super::shared_holders::preferred_value;
-use crate::lease::LockValue;
+use crate::lease::{HoldMode, LockValue};
 use crate::quorum::vote_tally::{MembershipProof, VoteTally};
 use crate::quorum::{NodeIndex, Quorum};
 use crate::voting::reply::{Reply, StoredLock};
@@ -36,22 +36,33 @@ pub enum LockOccupancy {
     Unknown,
 }
 
-/// A query for the holder of one lock. It waits for every node, so that each node's reply can be
-/// shown to the user.
+impl LockOccupancy {
+    /// Returns whether a quorum stores a lease that conflicts with a request in `mode`.
+    pub fn blocks(&self, mode: HoldMode) -> bool {
+        matches!(self, Self::Held { sharers, .. } if *sharers == 0 || mode == HoldMode::Exclusive)
+    }
+}
+
+/// A query for the holder of one lock.
 #[derive(Debug)]
 pub struct LockHolderQuery {
     pub(crate) replies: VoteTally<Option<Reply>>,
     decided: bool,
+    waits_for_all: bool,
 }
 
 impl LockHolderQuery {
-    /// Starts a query on all nodes.
+    /// Starts a query that waits for every node, so that each reply can be shown to the user.
     pub fn new(quorum: Quorum) -> Self {
-        Self { replies: VoteTally::new(quorum, None), decided: false }
+        Self { replies: VoteTally::new(quorum, None), decided: false, waits_for_all: true }
     }
 
-    /// Records a node's reply, and returns the lock's state once every node has replied or timed
-    /// out.
+    /// Starts a query that ends as soon as a quorum shows the lock as held or free.
+    pub fn until_quorum(quorum: Quorum) -> Self {
+        Self { waits_for_all: false, ..Self::new(quorum) }
+    }
+
+    /// Records a node's reply, and returns the lock's state when the query ends.
     ///
     /// The reply counts as a vote only if `vote` is `Some`.
     pub fn record(
@@ -68,7 +79,8 @@ impl LockHolderQuery {
         }
 
         self.replies.record(node, Some(reply), vote);
-        self.decided = self.replies.replies().all(Option::is_some);
+        self.decided = self.replies.replies().all(Option::is_some)
+            || (!self.waits_for_all && self.occupancy() != LockOccupancy::Unknown);
         if self.decided { Some(self.occupancy()) } else { None }
     }
 
