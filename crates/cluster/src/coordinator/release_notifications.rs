@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -14,7 +15,7 @@ use redlockd_engine::lease::LockName;
 use redlockd_engine::operations::semaphore::slot_name;
 use redlockd_engine::quorum::NodeIndex;
 use tokio::time::Instant;
-use tracing::{debug, info};
+use tracing::{debug, warn};
 
 use super::Coordinator;
 use crate::node::link::subscription::MessageHandler;
@@ -243,7 +244,7 @@ impl Coordinator {
 
     /// Receives pub/sub messages from one node. Never returns.
     pub async fn run_subscription(self: Arc<Self>, node: NodeIndex) {
-        let handler = NodeMessageHandler { coordinator: self.clone(), node };
+        let handler = NodeMessageHandler { coordinator: self.clone(), node, failures: 0.into() };
         self.links[node].run_subscription(&handler).await;
     }
 }
@@ -252,6 +253,8 @@ impl Coordinator {
 struct NodeMessageHandler {
     coordinator: Arc<Coordinator>,
     node: NodeIndex,
+    /// The number of failures since the last subscription, while the node was up.
+    failures: AtomicU32,
 }
 
 impl MessageHandler for NodeMessageHandler {
@@ -288,6 +291,7 @@ impl MessageHandler for NodeMessageHandler {
 
     fn on_subscribed(&self, channels: &[PubSubChannel]) {
         let coordinator = &self.coordinator;
+        self.failures.store(0, Ordering::Relaxed);
         coordinator.metrics.node(self.node).set_subscribed(true);
         debug!(
             node = &**coordinator.links[self.node].address(),
@@ -325,13 +329,13 @@ impl MessageHandler for NodeMessageHandler {
 
     fn on_deaf(&self, why: &str) {
         let link = &self.coordinator.links[self.node];
-        // The link has already logged that the node is down.
-        if link.is_up() {
-            info!(
+        // The link logs a node that is down. A single failure may be only a closed connection.
+        if link.is_up() && self.failures.fetch_add(1, Ordering::Relaxed) == 1 {
+            warn!(
                 node = &**link.address(),
                 why,
-                "cannot subscribe to release notifications from other proxies; waiters may poll more \
-             often"
+                "cannot subscribe to lock events, so waiters poll and watches report a gap; check \
+                 the server's maxclients, its free memory and the user's permission for channels"
             );
         }
 

@@ -27,6 +27,14 @@ pub fn slow_job(is_semaphore: bool) -> Duration {
     if is_semaphore { Duration::from_secs(1) } else { Duration::from_millis(50) }
 }
 
+/// Returns whether a proxy must read the turn requests after `grants` grants to its waiters, during
+/// which no other proxy received a wake-up. A proxy that cannot subscribe may be waiting.
+///
+/// The count exceeds a turn on each slot, so that subscribed proxies cause no such read.
+pub fn is_read_overdue(grants: u32, slots: u32, handover_limit: u32) -> bool {
+    grants > (handover_limit + 1).saturating_mul(slots)
+}
+
 /// A release without a handover.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnRelease {
@@ -48,6 +56,8 @@ pub struct Turn {
 enum Phase {
     #[default]
     Running,
+    /// An overdue read has found an older waiter, so the next release ends the turn.
+    Requested,
     /// The turn has ended, and the requests have not been read.
     Ended,
     /// An older waiter at another proxy goes first, for `YIELD_TIMEOUT` after each release.
@@ -77,7 +87,24 @@ impl Turn {
             return false;
         }
         let is_after_slow_job = now >= self.released_at + slow_job(is_semaphore);
-        is_after_slow_job && matches!(self.phase, Phase::Yielding { .. })
+        self.is_requested() || (is_after_slow_job && self.has_requester())
+    }
+
+    /// Returns whether the last read has found an older waiter at another proxy.
+    pub fn has_requester(&self) -> bool {
+        matches!(self.phase, Phase::Requested | Phase::Yielding { .. })
+    }
+
+    /// Returns whether the next release ends the turn, whatever its number of grants.
+    pub fn is_requested(&self) -> bool {
+        matches!(self.phase, Phase::Requested)
+    }
+
+    /// Records that an [overdue read](is_read_overdue) has found an older waiter.
+    pub fn request(&mut self, now: Duration) {
+        if self.yield_step(now).is_none() {
+            self.phase = Phase::Requested;
+        }
     }
 
     /// Records a release through this proxy. Returns whether it ends the turn.
@@ -89,7 +116,7 @@ impl Turn {
         now: Duration,
     ) -> bool {
         let was_slow = held >= slow_job(is_semaphore) && !mutant!("slow-job-keeps-the-turn");
-        if !was_slow && !self.ends_after(grants, handover_limit) {
+        if !was_slow && !self.is_requested() && !self.ends_after(grants, handover_limit) {
             self.grants += grants;
             self.on_release(now);
             return false;
@@ -133,7 +160,7 @@ impl Turn {
         }
 
         let releases = match self.phase {
-            Phase::Running | Phase::Ended => 0,
+            Phase::Running | Phase::Requested | Phase::Ended => 0,
             Phase::Yielding { releases, .. } => releases,
         };
 
@@ -151,7 +178,7 @@ impl Turn {
         }
 
         match self.phase {
-            Phase::Running => None,
+            Phase::Running | Phase::Requested => None,
             Phase::Ended => Some(YieldStep::Begin),
             Phase::Yielding { next_read, .. } if now >= next_read => Some(YieldStep::Read),
             Phase::Yielding { next_read, .. } => {

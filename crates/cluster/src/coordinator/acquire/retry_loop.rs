@@ -4,13 +4,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::lease::LockName;
+use redlockd_engine::lease::{HoldMode, LockName};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::semaphore::slot_name;
 use redlockd_engine::waiting::backoff::{Backoff, RETRY, fallback_poll};
 use redlockd_engine::waiting::standing::{Holder, Standing};
 use redlockd_engine::waiting::turn::{Turn, YieldStep};
-use redlockd_engine::waiting::turn_request::is_older;
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -18,7 +17,7 @@ use super::attempt::{self, AttemptResult, FanOutOrder};
 use super::attempt_limiter;
 use super::grant::Grant;
 use super::request::{AcquireError, AcquireRequest};
-use super::turn_request::TurnRequest;
+use super::turn_request::{self, TurnRequest};
 use super::vote_collector::VoteCollector;
 use super::wait_queue::{WaitQueueGuard, WakeReason};
 use super::writer_intent::WaitingWriterMarker;
@@ -81,6 +80,10 @@ pub(crate) async fn wait(
         }
     }
 
+    // A multi-key request counts all its keys, including those for which it did not queue.
+    if matches!(outcome, Some(Ok(_))) && spec.mode == HoldMode::Exclusive && !spec.is_part {
+        turn_request::count_grant(coordinator, &spec.name, spec.slots);
+    }
     record_wait(coordinator, spec, &outcome);
     outcome
 }
@@ -233,7 +236,7 @@ async fn wait_in_queue<'a>(
                         return Some(Err(AcquireError::Deadline));
                     }
                     () = coordinator.deadline(Some(schedule.wait_ends)) => {}
-                    has_older = has_older_waiter(coordinator, queue, &turn_request) => {
+                    has_older = has_older_waiter(coordinator, spec) => {
                         schedule.record_requests(has_older, coordinator, spec);
                     }
                 }
@@ -305,7 +308,7 @@ async fn wait_in_queue<'a>(
         let read_at = schedule.standing.read_at().filter(|_| queue.has_turn());
         let read_during_job = async {
             coordinator.deadline(read_at.map(|at| coordinator.turns.epoch + at)).await;
-            has_older_waiter(coordinator, queue, &turn_request).await
+            has_older_waiter(coordinator, spec).await
         };
 
         let deadline = spec.deadline.filter(|at| until.is_none_or(|until| *at <= until));
@@ -324,16 +327,10 @@ async fn wait_in_queue<'a>(
     }
 }
 
-/// Reads the turn requests, and returns whether one is older than the head of `queue`.
-async fn has_older_waiter(
-    coordinator: &Coordinator,
-    queue: &WaitQueueGuard,
-    turn_request: &TurnRequest<'_>,
-) -> bool {
+/// Reads the turn requests, and returns whether one is older than the head of the caller's queue.
+async fn has_older_waiter(coordinator: &Coordinator, spec: &AcquireRequest) -> bool {
     // Boxed so that other waiters do not pay for the size of this future.
-    let others = Box::pin(turn_request.read_others()).await;
-    let own_wait = queue.head_wait(coordinator.now());
-    others.iter().any(|(text, left_ms)| is_older(text, *left_ms, own_wait))
+    Box::pin(turn_request::has_older_waiter(coordinator, &spec.name, spec.slots)).await
 }
 
 /// Returns where the holder of `name` is, right after it has refused an attempt.

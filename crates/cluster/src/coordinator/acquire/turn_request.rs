@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::voting::round::MetadataKeyValue;
-use redlockd_engine::waiting::turn_request::{REQUEST_TTL, encode};
+use redlockd_engine::lease::LockName;
+use redlockd_engine::waiting::turn_request::{REQUEST_TTL, encode, is_older};
 use tokio::time::Instant;
 
 use super::request::AcquireRequest;
@@ -46,7 +46,7 @@ impl<'a> TurnRequest<'a> {
             key: self.key(id),
             text: encode(self.spec.total_wait(now)).into(),
             ms: whole_millis(REQUEST_TTL),
-            list: self.index_key(),
+            list: index_key(self.coordinator, &self.spec.name, self.spec.slots),
         });
     }
 
@@ -61,25 +61,8 @@ impl<'a> TurnRequest<'a> {
         }
     }
 
-    /// Returns the text and remaining TTL of the other proxies' requests. A failed read returns none.
-    pub(super) async fn read_others(&self) -> Vec<MetadataKeyValue> {
-        let index = self.coordinator.read_notes(vec![self.index_key()]).await.pop().flatten();
-        let Some((index, _)) = index else { return Vec::new() };
-
-        // The index still lists withdrawn requests.
-        let own_id = self.coordinator.channels.proxy_id();
-        let keys = Vec::from_iter(index.lines().filter(|key| !key.contains(own_id)).map(Key::from));
-        self.coordinator.read_notes(keys).await.into_iter().flatten().collect()
-    }
-
     fn key(&self, id: u64) -> Key {
         format!("{TURN_PREFIX}{}.{id:x}", self.coordinator.channels.proxy_id()).into()
-    }
-
-    /// Returns the key that lists the requests. It contains the slot count, because a waiter with
-    /// fewer slots could not take a yielded one.
-    fn index_key(&self) -> Key {
-        format!("{TURN_PREFIX}{}:{}", self.spec.slots, self.coordinator.key(&self.spec.name)).into()
     }
 
     fn post(&self, op: Operation) {
@@ -92,4 +75,45 @@ impl Drop for TurnRequest<'_> {
     fn drop(&mut self) {
         self.withdraw();
     }
+}
+
+/// Returns the key that lists the requests. It contains the slot count, because a waiter with fewer
+/// slots could not take a yielded one.
+fn index_key(coordinator: &Coordinator, name: &LockName, slots: u32) -> Key {
+    format!("{TURN_PREFIX}{slots}:{}", coordinator.key(name)).into()
+}
+
+/// Reads the other proxies' requests, and returns whether one is older than this proxy's first
+/// waiter for `name`. A failed read finds none.
+pub(super) async fn has_older_waiter(
+    coordinator: &Coordinator,
+    name: &LockName,
+    slots: u32,
+) -> bool {
+    let index = coordinator.read_notes(vec![index_key(coordinator, name, slots)]).await;
+    let Some(Some((index, _))) = index.first() else { return false };
+
+    // The index still lists withdrawn requests.
+    let own_id = coordinator.channels.proxy_id();
+    let keys = Vec::from_iter(index.lines().filter(|key| !key.contains(own_id)).map(Key::from));
+    let others = coordinator.read_notes(keys).await;
+
+    let head = coordinator.wait_queues.queues().head(name);
+    let own_wait = head.map(|head| head.spec.total_wait(coordinator.now())).unwrap_or_default();
+    others.iter().flatten().any(|(text, left_ms)| is_older(text, *left_ms, own_wait))
+}
+
+/// Counts an exclusive grant to a waiter, and reads the requests in the background if that is
+/// overdue.
+pub(super) fn count_grant(coordinator: &Arc<Coordinator>, name: &LockName, slots: u32) {
+    if !coordinator.turns.count_grant(name, slots) {
+        return;
+    }
+
+    let (owner, name) = (coordinator.clone(), name.clone());
+    coordinator.tasks.spawn(async move {
+        if has_older_waiter(&owner, &name, slots).await {
+            owner.turns.request(&name, owner.now());
+        }
+    });
 }

@@ -437,12 +437,6 @@ impl WaitQueueGuard {
         QueuePosition { before, expected: queues.expected_wait(self.name(), before) }
     }
 
-    /// Returns the time that the head of this queue has waited.
-    pub(super) fn head_wait(&self, now: Instant) -> Duration {
-        let head = self.queues().head(self.name());
-        head.as_ref().unwrap_or(&self.waiter).spec.total_wait(now)
-    }
-
     /// Waits until this waiter is notified or becomes the head of the queue.
     pub(crate) async fn woken(&self) {
         self.attempt_key.get_or_init(|| {
