@@ -8,7 +8,7 @@ fn sets(world: &TestCluster) -> Vec<usize> {
 }
 
 /// Stores a different competitor's value on each of the first two nodes.
-fn split(world: &TestCluster) {
+pub(super) fn split(world: &TestCluster) {
     for (node, value) in world.nodes.iter().zip([b"one", b"two"]) {
         node.with(|state| state.server.put("lock:a", value, None));
     }

@@ -4,14 +4,14 @@
 //! If they waited in the nodes' operation queues instead, their votes would time out and need
 //! cleanup. Throughput would then fall as load rises.
 
+use std::pin::pin;
+
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::admission::attempt_backlog::{AttemptBacklog, CAPACITY, weight};
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::grant::Grant;
-use super::request::{AcquireError, AcquireRequest};
-use crate::coordinator::Coordinator;
+use super::context::Acquisition;
+use super::request::AcquireError;
 
 /// A limit on the number of concurrent acquire attempts, with a queue for the callers that exceed
 /// it.
@@ -44,68 +44,51 @@ impl Drop for AttemptQueueGuard<'_> {
     }
 }
 
-/// Waits until the concurrency limit allows another acquire attempt. Returns `None` if the caller
-/// cancelled.
-pub(super) async fn acquire_permit<'a>(
-    coordinator: &'a Coordinator,
-    spec: &AcquireRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> Option<Result<SemaphorePermit<'a>, AcquireError>> {
-    let weight = weight(spec.ttl);
-    if let Ok(permit) = coordinator.attempts.permits.try_acquire_many(weight) {
-        return Some(Ok(permit));
-    }
-
-    tokio::select! {
-        biased;
-        () = answer.closed() => None,
-        permit = Box::pin(wait_for_permit(coordinator, spec, spec.deadline)) => Some(permit),
-    }
+/// The kind of attempt that needs a permit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PermitFor {
+    /// A request's first attempt. It is rejected if it is unlikely to finish before the deadline.
+    NewRequest,
+    /// A waiter's later attempt. A rejection would cost its place in the wait queue.
+    Waiter,
 }
 
-/// Like [`acquire_permit`], but never rejects the caller, which would lose its place in a wait
-/// queue.
-pub(super) async fn acquire_retry_permit<'a>(
-    coordinator: &'a Coordinator,
-    spec: &AcquireRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> Option<Result<SemaphorePermit<'a>, AcquireError>> {
-    if let Ok(permit) = coordinator.attempts.permits.try_acquire_many(weight(spec.ttl)) {
-        return Some(Ok(permit));
-    }
-
-    tokio::select! {
-        biased;
-        () = answer.closed() => None,
-        () = coordinator.waits_end() => Some(Err(AcquireError::Draining)),
-        permit = Box::pin(wait_for_permit(coordinator, spec, None)) => Some(permit),
-    }
-}
-
-/// Waits in the backlog. Fails at once if the attempt is unlikely to finish before `needed_by`.
-async fn wait_for_permit<'a>(
-    coordinator: &'a Coordinator,
-    spec: &AcquireRequest,
-    needed_by: Option<Instant>,
-) -> Result<SemaphorePermit<'a>, AcquireError> {
-    let attempts = &coordinator.attempts;
-    let weight = weight(spec.ttl);
-    let began = coordinator.now();
-    let left = needed_by.map(|deadline| deadline.saturating_duration_since(began));
-
-    let before = attempts
-        .backlog()
-        .join(weight, left)
-        .map_err(|expected| AcquireError::Overloaded { expected })?;
-    let _guard = AttemptQueueGuard { attempts, weight };
-
-    tokio::select! {
-        biased;
-        () = coordinator.deadline(spec.deadline) => Err(AcquireError::Deadline),
-        // The semaphore is never closed.
-        Ok(permit) = attempts.permits.acquire_many(weight) => {
-            attempts.backlog().served(before, coordinator.now() - began);
-            Ok(permit)
+impl<'a> Acquisition<'a> {
+    /// Waits until the concurrency limit allows another attempt.
+    pub(super) async fn acquire_permit(
+        &mut self,
+        kind: PermitFor,
+    ) -> Result<SemaphorePermit<'a>, AcquireError> {
+        let attempts = &self.coordinator.attempts;
+        match attempts.permits.try_acquire_many(weight(self.spec.ttl)) {
+            Ok(permit) => Ok(permit),
+            Err(_) => Box::pin(self.wait_in_backlog(kind)).await,
         }
+    }
+
+    async fn wait_in_backlog(
+        &mut self,
+        kind: PermitFor,
+    ) -> Result<SemaphorePermit<'a>, AcquireError> {
+        let Self { coordinator, spec, .. } = *self;
+        let attempts = &coordinator.attempts;
+        let weight = weight(spec.ttl);
+        let began = coordinator.now();
+        let needed_by = spec.deadline.filter(|_| kind == PermitFor::NewRequest);
+        let left = needed_by.map(|deadline| deadline.saturating_duration_since(began));
+
+        let before = attempts
+            .backlog()
+            .join(weight, left)
+            .map_err(|expected| AcquireError::Overloaded { expected })?;
+        let _guard = AttemptQueueGuard { attempts, weight };
+
+        let permit = pin!(attempts.permits.acquire_many(weight));
+        let permit = match kind {
+            PermitFor::NewRequest => self.run(permit).await?,
+            PermitFor::Waiter => self.wait_for(permit).await?,
+        };
+        attempts.backlog().served(before, coordinator.now() - began);
+        Ok(permit.expect("the semaphore is never closed"))
     }
 }

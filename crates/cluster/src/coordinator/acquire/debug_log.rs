@@ -13,12 +13,12 @@ use crate::coordinator::{Coordinator, NoQuorumCause};
 
 const CANCELLED: &str = "cancelled by the caller";
 
-/// Logs one attempt with its votes. `result` is `None` if the caller cancelled.
+/// Logs one attempt with its votes.
 #[cold]
 pub(super) fn attempt(
     coordinator: &Coordinator,
     collector: &VoteCollector,
-    result: Option<Result<&Grant, &AcquireError>>,
+    result: &Result<Grant, AcquireError>,
 ) {
     let state = collector.lock();
     let quorum = state.round.quorum();
@@ -37,16 +37,16 @@ pub(super) fn attempt(
     drop(state);
 
     let outcome = match result {
-        Some(Ok(grant)) => match &grant.token {
+        Ok(grant) => match &grant.token {
             Ok(token) => format!("granted with the fencing token {}", token.get()),
             Err(why) => format!("granted without a fencing token: {why}"),
         },
         // The votes do not explain the refusal if the lock has migrated or they arrived too late.
-        Some(Err(AcquireError::NoQuorum(error))) if quorum.reached(counted.count()) => {
+        Err(AcquireError::NoQuorum(error)) if quorum.reached(counted.count()) => {
             format!("refused: {}", describe_nodes(error))
         }
-        Some(Err(failure)) => format!("refused: {}", describe_failure(failure)),
-        None => CANCELLED.to_owned(),
+        Err(AcquireError::Cancelled) => CANCELLED.to_owned(),
+        Err(failure) => format!("refused: {}", describe_failure(failure)),
     };
 
     let operation = if collector.is_handover() { "handover" } else { "acquire attempt" };
@@ -60,17 +60,11 @@ pub(super) fn attempt(
     );
 }
 
-/// Logs why a request has ended without the lock. `outcome` is `None` if the caller cancelled.
+/// Logs why a request has ended without the lock.
 #[cold]
-pub(super) fn request_end(spec: &AcquireRequest, outcome: Option<&Result<Grant, AcquireError>>) {
-    let failure = match outcome {
-        // The successful attempt has already been logged.
-        Some(Ok(_)) => return,
-        Some(Err(failure)) => failure,
-        None => return request(spec, CANCELLED),
-    };
-
+pub(super) fn request_end(spec: &AcquireRequest, failure: &AcquireError) {
     let detail = match failure {
+        AcquireError::Cancelled => return request(spec, CANCELLED),
         AcquireError::Contended { name: Some(name), .. } => {
             format!("; the unavailable lock is {}", name.as_str())
         }
@@ -135,6 +129,7 @@ fn describe_failure(failure: &AcquireError) -> String {
         AcquireError::Deadline => {
             "the request's deadline has passed, or its client has cancelled it".to_owned()
         }
+        AcquireError::Cancelled => CANCELLED.to_owned(),
         AcquireError::Draining => {
             "the proxy is shutting down or reloading its node addresses".to_owned()
         }

@@ -17,7 +17,7 @@ use redlockd_engine::voting::round::{AcquireRound, LeaseRound, LeaseVerdict};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::attempt::{AttemptResult, await_result};
+use super::context::Acquisition;
 use super::request::{AcquireError, AcquireRequest, GroupMigrationRole};
 use super::vote_collector::prepare;
 use crate::coordinator::fanout::{FanOut, ask, latest_time};
@@ -88,16 +88,11 @@ impl Coordinator {
         collector.post_migration_copy(&before.value);
 
         let (mut answer, _answered) = oneshot::channel();
-        match await_result(self, &spec, &collector, &mut answer).await {
-            AttemptResult::Granted(grant) => {
-                let token = grant.token.clone();
-                // The client already holds this lease, so dropping the grant must not release it.
-                grant.disarm();
-                Ok(token)
-            }
-            AttemptResult::Failed(failure) => Err(failure),
-            AttemptResult::Abandoned => Err(AcquireError::Draining),
-        }
+        let grant = Acquisition::new(self, &spec, &mut answer).await_result(&collector).await?;
+        let token = grant.token.clone();
+        // The client already holds this lease, so dropping the grant must not release it.
+        grant.disarm();
+        Ok(token)
     }
 
     /// Raises the lock's fencing token counter on each node to `token`.

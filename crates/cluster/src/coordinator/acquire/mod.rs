@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
+use context::{Acquisition, Answer};
 use grant::Grant;
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::lease::validity::{self, RequestTimeSpent};
 use redlockd_engine::mutant;
 use redlockd_engine::waiting::backoff::RETRY;
 use request::{AcquireError, AcquireRequest, QueuePosition, request_hash};
-use tokio::sync::oneshot;
 
 use crate::coordinator::{Coordinator, operation_log};
 
@@ -17,6 +17,7 @@ pub mod attempt;
 pub(super) mod attempt_limiter;
 pub(super) mod cancel_safe;
 mod cancelled_request;
+mod context;
 pub(super) mod debug_log;
 pub mod grant;
 mod group_migration;
@@ -40,7 +41,7 @@ mod writer_intent;
 pub(crate) async fn run(
     mut coordinator: Arc<Coordinator>,
     mut spec: AcquireRequest,
-    mut answer: oneshot::Sender<Result<Grant, AcquireError>>,
+    mut answer: Answer,
 ) {
     if spec.options.abandon && !Box::pin(cancelled_request::run(&coordinator, &spec)).await {
         if operation_log::is_enabled() {
@@ -50,33 +51,30 @@ pub(crate) async fn run(
     }
 
     let outcome = loop {
+        let mut acquisition = Acquisition::new(&coordinator, &spec, &mut answer);
         let may_skip_queue =
             spec.keys.is_none() && (spec.is_retry() || !spec.caller.holds.is_empty());
-        let early = if may_skip_queue {
-            Box::pin(skip_queue(&coordinator, &spec, &mut answer)).await
-        } else {
-            None
-        };
+        let early = if may_skip_queue { Box::pin(acquisition.skip_queue()).await } else { None };
 
         let outcome = if let Some(grant) = early {
-            Some(Ok(grant))
+            Ok(grant)
         } else if let Some(keys) = &spec.keys {
-            Box::pin(multi_key::run(&coordinator, &spec, keys, &mut answer)).await
+            Box::pin(acquisition.acquire_keys(keys)).await
         } else if spec.wait.is_zero() {
             let mut outcome = match cached_refusal(&coordinator, &spec) {
-                Some(held) => Some(Err(held)),
-                None => no_wait::acquire(&coordinator, &spec, &mut answer).await,
+                Some(held) => Err(held),
+                None => acquisition.acquire_without_wait().await,
             };
-            if let Some(Err(AcquireError::Contended { position, .. })) = &mut outcome {
+            if let Err(AcquireError::Contended { position, .. }) = &mut outcome {
                 *position = coordinator.wait_queues.view(&spec.name);
             }
             outcome
         } else {
             // Boxed so that non-waiting requests do not pay for the size of the wait future.
-            Box::pin(retry_loop::wait(&coordinator, &spec, &mut answer)).await
+            Box::pin(acquisition.acquire_with_wait()).await
         };
 
-        let was_interrupted = matches!(outcome, Some(Err(AcquireError::Draining)));
+        let was_interrupted = matches!(outcome, Err(AcquireError::Draining));
         // A multi-key request moves as a whole, so its keys do not move one by one.
         if !(was_interrupted && coordinator.is_replaced()) || spec.is_part {
             break outcome;
@@ -85,48 +83,51 @@ pub(crate) async fn run(
         spec.is_requeued = true;
     };
 
-    if operation_log::is_enabled() {
-        debug_log::request_end(&spec, outcome.as_ref());
+    if let Err(failure) = &outcome
+        && operation_log::is_enabled()
+    {
+        debug_log::request_end(&spec, failure);
     }
-    if let Some(outcome) = outcome {
-        if outcome.is_ok()
-            && spec.is_retry()
-            && let Some((request, attempt)) = waiting_attempts::attempt_of(&spec)
-        {
-            coordinator.wait_queues.on_retry_granted(request, attempt);
-        }
-        // If the caller is gone, `send` returns the grant, and dropping it releases the lock.
-        drop(answer.send(outcome));
+    if outcome.is_ok()
+        && spec.is_retry()
+        && let Some((request, attempt)) = waiting_attempts::attempt_of(&spec)
+    {
+        coordinator.wait_queues.on_retry_granted(request, attempt);
     }
+    // If the caller is gone, `send` returns the grant, and dropping it releases the lock.
+    drop(answer.send(outcome));
 }
 
-/// Tries to acquire the lock ahead of the wait queue if the caller might already hold it.
-///
-/// That is the case if an earlier attempt of the request holds the lock, or if the caller is
-/// already a shared holder. Returns `None` if the request must queue.
-async fn skip_queue(
-    coordinator: &Arc<Coordinator>,
-    spec: &AcquireRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> Option<Grant> {
-    if spec.is_retry() && reclaims_before_queueing(coordinator, spec) && !spec.passes_writers() {
-        return semaphore::reclaim_previous_slot(coordinator, spec, answer).await;
-    }
-
-    let wait_ends = spec.wait_ends(coordinator.drift());
-    let mut failures = 0;
-    while spec.passes_writers() && would_queue(coordinator, spec) && coordinator.now() < wait_ends {
-        match no_wait::acquire(coordinator, spec, answer).await? {
-            Ok(grant) => return Some(grant),
-            Err(failure) if failure.is_final() || failure.shows_holder() => break,
-            Err(_) => {
-                failures += 1;
-                let retry_at = coordinator.now() + RETRY.delay(failures, coordinator.env.random());
-                coordinator.env.sleep_until(wait_ends.min(retry_at)).await;
-            }
+impl Acquisition<'_> {
+    /// Tries to acquire the lock ahead of the wait queue if the caller might already hold it.
+    ///
+    /// That is the case if an earlier attempt of the request holds the lock, or if the caller is
+    /// already a shared holder. Returns `None` if the request must queue. The queue also ends and
+    /// records a request that was interrupted.
+    async fn skip_queue(&mut self) -> Option<Grant> {
+        let Self { coordinator, spec, .. } = *self;
+        if spec.is_retry() && reclaims_before_queueing(coordinator, spec) && !spec.passes_writers()
+        {
+            return self.reclaim_previous_slot().await;
         }
+
+        let wait_ends = spec.wait_ends(coordinator.drift());
+        let mut failures = 0;
+        while spec.passes_writers()
+            && would_queue(coordinator, spec)
+            && coordinator.now() < wait_ends
+        {
+            match self.acquire_without_wait().await {
+                Ok(grant) => return Some(grant),
+                Err(failure) if failure.is_final() || failure.shows_holder() => break,
+                Err(_) => failures += 1,
+            }
+
+            let retry_at = coordinator.now() + RETRY.delay(failures, coordinator.env.random());
+            self.pause(wait_ends.min(retry_at)).await.ok()?;
+        }
+        None
     }
-    None
 }
 
 /// Returns whether a retry must first search for a lease of one of its earlier attempts.

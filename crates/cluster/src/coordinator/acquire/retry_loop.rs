@@ -10,18 +10,19 @@ use redlockd_engine::operations::semaphore::slot_name;
 use redlockd_engine::waiting::backoff::{Backoff, RETRY, fallback_poll};
 use redlockd_engine::waiting::standing::{Holder, Standing};
 use redlockd_engine::waiting::turn::{Turn, YieldStep};
-use tokio::sync::{SemaphorePermit, oneshot};
+use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
-use super::attempt::{self, AttemptResult, FanOutOrder};
-use super::attempt_limiter;
+use super::attempt::{self, FanOutOrder};
+use super::attempt_limiter::PermitFor;
+use super::context::Acquisition;
 use super::grant::Grant;
 use super::request::{AcquireError, AcquireRequest};
 use super::turn_request::{self, TurnRequest};
 use super::vote_collector::VoteCollector;
 use super::wait_queue::{WaitQueueGuard, WakeReason};
 use super::writer_intent::WaitingWriterMarker;
-use super::{debug_log, no_wait, semaphore};
+use super::{debug_log, semaphore};
 use crate::coordinator::{Coordinator, operation_log};
 use crate::metrics::WakeCause;
 use crate::trace::TraceSpan;
@@ -40,67 +41,244 @@ const RELEASE_PROPAGATION_DELAY: Backoff =
 /// nodes at once, so that a leftover key on that node cannot block the lock.
 const MAX_ONE_FIRST_ATTEMPTS: u32 = 2;
 
-/// Joins the wait queue and waits for the lock. Returns `None` if the caller cancelled.
-pub(crate) async fn wait(
-    coordinator: &Arc<Coordinator>,
+impl<'a> Acquisition<'a> {
+    /// Joins the wait queue and waits for the lock.
+    pub(super) async fn acquire_with_wait(&mut self) -> Result<Grant, AcquireError> {
+        let Self { coordinator, spec, .. } = *self;
+        let queue = WaitQueueGuard::join(coordinator, spec).map_err(AcquireError::QueueFull)?;
+        coordinator.metrics.wait_begins();
+        if operation_log::is_enabled() {
+            debug_log::queued(spec, queue.view().before);
+        }
+
+        let mut schedule = RetrySchedule::new(coordinator, spec);
+        let mut marker = WaitingWriterMarker::new(coordinator, spec);
+        let mut outcome = self.wait_in_queue(&queue, &mut schedule, &mut marker).await;
+        if outcome.as_ref().is_err_and(|failure| spec.continues_after(failure)) {
+            marker.leave_for_next_request();
+        }
+        drop(marker);
+
+        // A later attempt has ended the request during this one. Dropping the grant releases it.
+        if outcome.is_ok() && queue.is_abandoned() {
+            outcome = Err(AcquireError::Deadline);
+        }
+        if let Err(failure @ AcquireError::Contended { .. }) = &mut outcome {
+            let position = queue.view();
+            if schedule.has_seen_copy {
+                // The last attempt may have asked only one node, which cannot show the holder.
+                failure.set_by_copy(true);
+            }
+            if schedule.has_attempted && !schedule.has_seen_holder {
+                // The wait was too short to settle a split vote.
+                drop(queue);
+                outcome = self.acquire_without_wait().await;
+            }
+            if let Err(AcquireError::Contended { position: reported, .. }) = &mut outcome {
+                *reported = position;
+            }
+        }
+
+        // A multi-key request counts all its keys, including those for which it did not queue.
+        if outcome.is_ok() && spec.mode == HoldMode::Exclusive && !spec.is_part {
+            turn_request::count_grant(coordinator, &spec.name, spec.slots);
+        }
+        record_wait(coordinator, spec, &outcome);
+        outcome
+    }
+
+    /// Gets the permit for a first attempt that can start immediately. Unlike the wait for a later
+    /// permit, this rejects the request if the proxy is overloaded.
+    async fn admit(
+        &mut self,
+        queue: &WaitQueueGuard,
+    ) -> Result<Option<SemaphorePermit<'a>>, AcquireError> {
+        if !queue.has_turn() {
+            return Ok(None);
+        }
+        tokio::select! {
+            biased;
+            permit = self.acquire_permit(PermitFor::NewRequest) => permit.map(Some),
+            // The wake-up may be a handover, which needs no permit.
+            () = queue.woken() => Ok(None),
+        }
+    }
+
+    /// Waits to reach the head of the wait queue, then tries to acquire the lock whenever it might
+    /// be free.
+    async fn wait_in_queue(
+        &mut self,
+        queue: &WaitQueueGuard,
+        schedule: &mut RetrySchedule,
+        writer_intent: &mut WaitingWriterMarker<'_>,
+    ) -> Result<Grant, AcquireError> {
+        let Self { coordinator, spec, .. } = *self;
+        let mut permit = self.admit(queue).await?;
+        let mut turn_request = TurnRequest::new(coordinator, spec);
+
+        loop {
+            // When thousands of waiters cancel at once, each briefly becomes the head. Skip their
+            // attempts.
+            if self.is_cancelled() {
+                return Err(AcquireError::Cancelled);
+            }
+            if queue.is_abandoned() {
+                return Err(AcquireError::Deadline);
+            }
+            if let Some(failure) = attempt::routing_failure(coordinator, spec, &spec.name) {
+                return Err(failure);
+            }
+
+            let action = next(coordinator, spec, queue, schedule);
+            // A waiter whose first attempt overlapped a release has not lost to another caller yet.
+            let is_first_retry =
+                matches!(action, WaiterAction::Attempt(_)) && schedule.failures <= 1;
+            if !schedule.standing.needs_request() || queue.view().before > 0 {
+                turn_request.withdraw();
+            } else if !is_first_retry {
+                turn_request.store();
+            }
+
+            let until = match action {
+                WaiterAction::Wait(until) => until,
+                WaiterAction::Yield(YieldStep::SleepUntil(at)) => {
+                    Some(schedule.wait_ends.min(coordinator.turns.epoch + at))
+                }
+                WaiterAction::Yield(YieldStep::Begin | YieldStep::Read) => {
+                    self.wait_for(pin!(read_during_yield(coordinator, spec, schedule))).await?;
+                    continue;
+                }
+                WaiterAction::Fail(failure) => return Err(failure),
+                WaiterAction::Attempt(source) => {
+                    let is_handover = matches!(source, AttemptSource::Handover(_));
+                    let failure =
+                        match self.attempt(queue, source, permit.take(), writer_intent).await {
+                            Ok(grant) => return Ok(grant),
+                            Err(failure) => failure,
+                        };
+
+                    queue.failed(&failure);
+                    writer_intent.on_refusal(&failure);
+                    schedule.record_attempt(&failure, is_handover, coordinator, spec);
+
+                    if failure.is_final() || schedule.is_over(coordinator) {
+                        return Err(failure);
+                    }
+                    // At a busy lock, a wake-up can arrive during every attempt, so the waiter
+                    // never sleeps. Its channel must stay open anyway.
+                    coordinator.listen_for(&spec.name, spec.slots);
+                    schedule.on_failure(&failure, coordinator, spec);
+                    // Check for notifications that arrived during the attempt.
+                    continue;
+                }
+            };
+
+            drop(permit.take());
+            // A waiter that is granted its first attempt needs no wake-ups, and never subscribes.
+            coordinator.listen_for(&spec.name, spec.slots);
+            self.wait_for(pin!(sleep(coordinator, spec, queue, schedule, writer_intent, until)))
+                .await?;
+        }
+    }
+
+    /// Runs one attempt of a waiter, and records a grant in its queue.
+    async fn attempt(
+        &mut self,
+        queue: &WaitQueueGuard,
+        source: AttemptSource,
+        mut permit: Option<SemaphorePermit<'a>>,
+        writer_intent: &mut WaitingWriterMarker<'_>,
+    ) -> Result<Grant, AcquireError> {
+        let Self { coordinator, spec, .. } = *self;
+        let (mut collector, is_guess) = match source {
+            AttemptSource::Handover(collector) => (collector, false),
+            AttemptSource::Waiter { slot, order, is_guess } => {
+                if permit.is_none() {
+                    let acquiring = pin!(self.acquire_permit(PermitFor::Waiter));
+                    permit = Some(writer_intent.refresh_during(acquiring).await?);
+                    if queue.is_abandoned() {
+                        return Err(AcquireError::Deadline);
+                    }
+                }
+                (attempt::start_attempt(coordinator, spec, slot, order), is_guess)
+            }
+        };
+
+        let is_handover = collector.is_handover();
+        // Only the head may try other slots. Free slots belong to the waiters in front.
+        let tries_other_slots = spec.is_semaphore() && queue.has_turn();
+        let mut result = self.finish_attempt(&collector).await;
+        if tries_other_slots {
+            result = Box::pin(self.try_other_slots(&mut collector, result)).await;
+        } else if spec.is_semaphore() {
+            result = semaphore::as_one_slot(result);
+        }
+        drop(permit);
+
+        let grant = result?;
+        if !is_handover {
+            coordinator.turns.update(&spec.name, grant.started(), |turn, _| turn.on_grant());
+        }
+        queue.granted(&grant);
+        if is_guess {
+            semaphore::offer_free_slots(coordinator, spec);
+        }
+        Ok(grant)
+    }
+}
+
+/// Sleeps until the waiter is woken, `until` has come, or it has done one of its periodic jobs.
+async fn sleep(
+    coordinator: &Coordinator,
     spec: &AcquireRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> Option<Result<Grant, AcquireError>> {
-    let queue = match WaitQueueGuard::join(coordinator, spec) {
-        Ok(queue) => queue,
-        Err(full) => return Some(Err(AcquireError::QueueFull(full))),
+    queue: &WaitQueueGuard,
+    schedule: &mut RetrySchedule,
+    writer_intent: &mut WaitingWriterMarker<'_>,
+    until: Option<Instant>,
+) {
+    let read_at = schedule.standing.read_at().filter(|_| queue.has_turn());
+    let read_during_job = async {
+        coordinator.deadline(read_at.map(|at| coordinator.turns.epoch + at)).await;
+        has_older_waiter(coordinator, spec).await
     };
-    coordinator.metrics.wait_begins();
-    if operation_log::is_enabled() {
-        debug_log::queued(spec, queue.view().before);
-    }
 
-    let mut schedule = RetrySchedule::new(coordinator, spec);
-    let mut outcome = admit_and_wait(coordinator, spec, &queue, &mut schedule, answer).await;
-
-    // A later attempt has ended the request during this one. Dropping the grant releases it.
-    if matches!(outcome, Some(Ok(_))) && queue.is_abandoned() {
-        outcome = Some(Err(AcquireError::Deadline));
+    tokio::select! {
+        biased;
+        () = queue.woken() => {}
+        () = coordinator.deadline(until) => {}
+        () = coordinator.deadline(writer_intent.due()) => writer_intent.refresh(),
+        has_older = read_during_job => schedule.record_requests(has_older, coordinator, spec),
     }
-    if matches!(outcome, Some(Err(AcquireError::Contended { .. }))) {
-        let position = queue.view();
-        if schedule.has_seen_copy
-            && let Some(Err(failure)) = &mut outcome
-        {
-            // The last attempt may have asked only one node, which cannot show the holder.
-            failure.set_by_copy(true);
-        }
-        if schedule.has_attempted && !schedule.has_seen_holder {
-            // The wait was too short to settle a split vote.
-            drop(queue);
-            outcome = no_wait::acquire(coordinator, spec, answer).await;
-        }
-        if let Some(Err(AcquireError::Contended { position: reported, .. })) = &mut outcome {
-            *reported = position;
+}
+
+/// Reads the turn requests, unless the wait ends first.
+async fn read_during_yield(
+    coordinator: &Coordinator,
+    spec: &AcquireRequest,
+    schedule: &mut RetrySchedule,
+) {
+    tokio::select! {
+        biased;
+        () = coordinator.deadline(Some(schedule.wait_ends)) => {}
+        has_older = has_older_waiter(coordinator, spec) => {
+            schedule.record_requests(has_older, coordinator, spec);
         }
     }
-
-    // A multi-key request counts all its keys, including those for which it did not queue.
-    if matches!(outcome, Some(Ok(_))) && spec.mode == HoldMode::Exclusive && !spec.is_part {
-        turn_request::count_grant(coordinator, &spec.name, spec.slots);
-    }
-    record_wait(coordinator, spec, &outcome);
-    outcome
 }
 
 /// Records a finished wait in the metrics, the trace and the lock history.
 fn record_wait(
     coordinator: &Coordinator,
     spec: &AcquireRequest,
-    outcome: &Option<Result<Grant, AcquireError>>,
+    outcome: &Result<Grant, AcquireError>,
 ) {
     let now = coordinator.env.now();
     let waited = spec.total_wait(now);
 
     // A wait that continues in another request or at another coordinator is reported at its end.
     let continues = match outcome {
-        Some(Err(AcquireError::Contended { .. })) => !spec.options.further_wait.is_zero(),
-        Some(Err(AcquireError::Draining)) => coordinator.is_replaced(),
+        Err(AcquireError::Contended { .. }) => !spec.options.further_wait.is_zero(),
+        Err(AcquireError::Draining) => coordinator.is_replaced(),
         _ => false,
     };
     if continues {
@@ -110,27 +288,25 @@ fn record_wait(
     }
 
     if let Some(recorder) = spec.trace.recorder() {
-        let until = if let Some(Ok(grant)) = outcome { grant.started() } else { now };
+        let until = if let Ok(grant) = outcome { grant.started() } else { now };
         recorder.ended(TraceSpan::WaitQueue, spec.received, until);
     }
     if continues {
         return;
     }
 
-    let why = match outcome {
-        Some(Ok(_)) => return,
-        Some(Err(failure)) => failure_summary(failure),
-        None => "the caller cancelled the wait".to_owned(),
-    };
-    if matches!(outcome, None | Some(Err(AcquireError::Contended { .. } | AcquireError::Deadline)))
-    {
+    let Err(failure) = outcome else { return };
+    if matches!(
+        failure,
+        AcquireError::Contended { .. } | AcquireError::Deadline | AcquireError::Cancelled
+    ) {
         coordinator.metrics.wait_given_up();
     }
 
     // Record a wait for a subtree key under the name of the subtree's root.
     let root = spec.name.subtree_root().and_then(|root| LockName::new(root).ok());
     let name = root.as_ref().unwrap_or(&spec.name);
-    coordinator.record_refusal(name, spec.owner.as_ref(), waited, &why);
+    coordinator.record_refusal(name, spec.owner.as_ref(), waited, &failure_summary(failure));
 }
 
 /// Summarizes why a caller did not get the lock. The text is recorded in the lock history.
@@ -148,183 +324,11 @@ fn failure_summary(failure: &AcquireError) -> String {
             "the nodes replied so late that too little of the lease's TTL remained"
         }
         AcquireError::Deadline => "the request deadline expired",
+        AcquireError::Cancelled => "the caller cancelled the wait",
         AcquireError::Deadlock(_) => "the request was aborted to break a deadlock",
         AcquireError::Draining => "the proxy shut down",
     }
     .to_owned()
-}
-
-/// Gets a permit from the limiter of concurrent acquire attempts, then waits for the lock.
-///
-/// This step applies only if the waiter's first attempt can start immediately. Unlike the wait for
-/// a later permit, it rejects the request if the proxy is overloaded.
-async fn admit_and_wait(
-    coordinator: &Arc<Coordinator>,
-    spec: &AcquireRequest,
-    queue: &WaitQueueGuard,
-    schedule: &mut RetrySchedule,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> Option<Result<Grant, AcquireError>> {
-    let permit = match queue.has_turn() {
-        true => tokio::select! {
-            biased;
-            permit = attempt_limiter::acquire_permit(coordinator, spec, answer) => permit?.map(Some),
-            // The wake-up may be a handover, which needs no permit.
-            () = queue.woken() => Ok(None),
-        },
-        false => Ok(None),
-    };
-
-    let permit = match permit {
-        Ok(permit) => permit,
-        Err(failure) => return Some(Err(failure)),
-    };
-
-    let mut marker = WaitingWriterMarker::new(coordinator, spec);
-    let outcome =
-        wait_in_queue(coordinator, spec, queue, schedule, &mut marker, permit, answer).await?;
-    if outcome.as_ref().is_err_and(|failure| spec.continues_after(failure)) {
-        marker.leave_for_next_request();
-    }
-    Some(outcome)
-}
-
-/// Waits to reach the head of the wait queue, then tries to acquire the lock whenever it might be
-/// free.
-async fn wait_in_queue<'a>(
-    coordinator: &'a Arc<Coordinator>,
-    spec: &AcquireRequest,
-    queue: &WaitQueueGuard,
-    schedule: &mut RetrySchedule,
-    writer_intent: &mut WaitingWriterMarker<'_>,
-    mut permit: Option<SemaphorePermit<'a>>,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> Option<Result<Grant, AcquireError>> {
-    let mut turn_request = TurnRequest::new(coordinator, spec);
-
-    loop {
-        // When thousands of waiters cancel at once, each briefly becomes the head. Skip their
-        // attempts.
-        if answer.is_closed() {
-            return None;
-        }
-        if queue.is_abandoned() {
-            return Some(Err(AcquireError::Deadline));
-        }
-        if let Some(failure) = attempt::routing_failure(coordinator, spec, &spec.name) {
-            return Some(Err(failure));
-        }
-
-        let action = next(coordinator, spec, queue, schedule);
-        // A waiter whose first attempt overlapped a release has not lost to another caller yet.
-        let is_first_retry = matches!(action, WaiterAction::Attempt(_)) && schedule.failures <= 1;
-        if !schedule.standing.needs_request() || queue.view().before > 0 {
-            turn_request.withdraw();
-        } else if !is_first_retry {
-            turn_request.store();
-        }
-
-        let until = match action {
-            WaiterAction::Wait(until) => until,
-            WaiterAction::Yield(YieldStep::SleepUntil(at)) => {
-                Some(schedule.wait_ends.min(coordinator.turns.epoch + at))
-            }
-            WaiterAction::Yield(YieldStep::Begin | YieldStep::Read) => {
-                tokio::select! {
-                    biased;
-                    () = coordinator.deadline(spec.deadline) => {
-                        return Some(Err(AcquireError::Deadline));
-                    }
-                    () = coordinator.deadline(Some(schedule.wait_ends)) => {}
-                    has_older = has_older_waiter(coordinator, spec) => {
-                        schedule.record_requests(has_older, coordinator, spec);
-                    }
-                }
-                continue;
-            }
-            WaiterAction::Fail(failure) => return Some(Err(failure)),
-            WaiterAction::Attempt(source) => {
-                let is_guess = matches!(source, AttemptSource::Waiter { is_guess: true, .. });
-                let started = {
-                    let starting =
-                        pin!(start(coordinator, spec, queue, source, &mut permit, answer));
-                    writer_intent.refresh_during(starting).await?
-                };
-                let mut collector = match started {
-                    Ok(collector) => collector,
-                    Err(failure) => return Some(Err(failure)),
-                };
-
-                let is_handover = collector.is_handover();
-                // Only the head may try other slots. Free slots belong to the waiters in front.
-                let result = match spec.is_semaphore() && queue.has_turn() {
-                    true => {
-                        Box::pin(semaphore::finish(coordinator, spec, &mut collector, answer)).await
-                    }
-                    false => {
-                        let result = attempt::finish(coordinator, spec, collector, answer).await;
-                        if spec.is_semaphore() { semaphore::as_one_slot(result) } else { result }
-                    }
-                };
-                drop(permit.take());
-
-                let failure = match result {
-                    AttemptResult::Granted(grant) => {
-                        if !is_handover {
-                            coordinator
-                                .turns
-                                .update(&spec.name, grant.started(), |turn, _| turn.on_grant());
-                        }
-                        queue.granted(&grant);
-                        if is_guess {
-                            semaphore::offer_free_slots(coordinator, spec);
-                        }
-                        return Some(Ok(grant));
-                    }
-                    AttemptResult::Abandoned => return None,
-                    AttemptResult::Failed(failure) => failure,
-                };
-
-                queue.failed(&failure);
-                writer_intent.on_refusal(&failure);
-                schedule.record_attempt(&failure, is_handover, coordinator, spec);
-
-                if failure.is_final() || schedule.is_over(coordinator) {
-                    return Some(Err(failure));
-                }
-                // At a busy lock, a wake-up can arrive during every attempt, so the waiter never
-                // sleeps. Its channel must stay open anyway.
-                coordinator.listen_for(&spec.name, spec.slots);
-                schedule.on_failure(&failure, coordinator, spec);
-                // Check for notifications that arrived during the attempt.
-                continue;
-            }
-        };
-
-        drop(permit.take());
-        // A waiter that is granted its first attempt needs no wake-ups, and never subscribes.
-        coordinator.listen_for(&spec.name, spec.slots);
-
-        let read_at = schedule.standing.read_at().filter(|_| queue.has_turn());
-        let read_during_job = async {
-            coordinator.deadline(read_at.map(|at| coordinator.turns.epoch + at)).await;
-            has_older_waiter(coordinator, spec).await
-        };
-
-        let deadline = spec.deadline.filter(|at| until.is_none_or(|until| *at <= until));
-        tokio::select! {
-            biased;
-            () = answer.closed() => return None,
-            () = coordinator.waits_end() => return Some(Err(AcquireError::Draining)),
-            () = coordinator.deadline(deadline) => return Some(Err(AcquireError::Deadline)),
-            () = queue.woken() => {}
-            () = coordinator.deadline(until) => {}
-            () = coordinator.deadline(writer_intent.due()), if writer_intent.due().is_some() => {
-                writer_intent.refresh();
-            }
-            has_older = read_during_job => schedule.record_requests(has_older, coordinator, spec),
-        }
-    }
 }
 
 /// Reads the turn requests, and returns whether one is older than the head of the caller's queue.
@@ -340,30 +344,6 @@ fn holder_of(coordinator: &Coordinator, name: &LockName) -> Holder {
     };
     let held = coordinator.env.wall_clock().duration_since(granted_at).unwrap_or_default();
     Holder::Local { held }
-}
-
-/// Starts an attempt once `permit` is filled. Returns `None` if the caller cancelled.
-async fn start<'a>(
-    coordinator: &'a Arc<Coordinator>,
-    spec: &AcquireRequest,
-    queue: &WaitQueueGuard,
-    source: AttemptSource,
-    permit: &mut Option<SemaphorePermit<'a>>,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> Option<Result<Arc<VoteCollector>, AcquireError>> {
-    let (slot, order) = match source {
-        AttemptSource::Handover(collector) => return Some(Ok(collector)),
-        AttemptSource::Waiter { slot, order, .. } => (slot, order),
-    };
-
-    if permit.is_none() {
-        match attempt_limiter::acquire_retry_permit(coordinator, spec, answer).await? {
-            Ok(_) if queue.is_abandoned() => return Some(Err(AcquireError::Deadline)),
-            Ok(acquired) => *permit = Some(acquired),
-            Err(failure) => return Some(Err(failure)),
-        }
-    }
-    Some(Ok(attempt::start_attempt(coordinator, spec, slot, order)))
 }
 
 /// A waiter's retry timing and wait deadline.

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use redlockd_engine::lease::LockName;
 use redlockd_engine::operations::semaphore::{SemaphoreSlotQuery, SlotAvailability, slot_name};
-use tokio::sync::oneshot;
 
-use super::attempt::{self, AttemptResult, FanOutOrder, start_attempt};
+use super::attempt::{AttemptResult, FanOutOrder, start_attempt};
+use super::context::Acquisition;
 use super::grant::Grant;
 use super::request::{AcquireError, AcquireRequest, request_hash};
 use super::vote_collector::VoteCollector;
@@ -49,79 +49,62 @@ pub(super) fn first_slot(
     slot_name(&spec.name, (seed % u64::from(spec.slots)) as u32)
 }
 
-/// Reacquires the semaphore slot that an earlier attempt of this request holds, if any. This keeps
-/// a retry from taking a second slot.
-pub(super) async fn reclaim_previous_slot(
-    coordinator: &Arc<Coordinator>,
-    spec: &AcquireRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> Option<Grant> {
-    let SlotAvailability::Ours(slot) = query_slots(coordinator, spec).await else { return None };
-    let collector =
-        start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
-    match attempt::finish(coordinator, spec, collector, answer).await {
-        AttemptResult::Granted(grant) => Some(grant),
-        _ => None,
-    }
-}
-
-/// Waits for an acquire attempt, and tries other semaphore slots if its slot was taken.
-///
-/// Updates `collector` to that of the last attempt.
-pub(super) async fn finish(
-    coordinator: &Arc<Coordinator>,
-    spec: &AcquireRequest,
-    collector: &mut Arc<VoteCollector>,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> AttemptResult {
-    let result = attempt::finish(coordinator, spec, collector.clone(), answer).await;
-    try_other_slots(coordinator, spec, collector, result, answer).await
-}
-
 /// Marks a "lock is held" failure as inconclusive, because other semaphore slots might be free.
 pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
-    if let AttemptResult::Failed(AcquireError::Contended { settled, .. }) = &mut result {
+    if let Err(AcquireError::Contended { settled, .. }) = &mut result {
         *settled = false;
     }
     result
 }
 
-/// Tries other semaphore slots after an acquire attempt found its slot taken.
-///
-/// Only slots that the nodes report as free are tried. Continues while each attempt finds its slot
-/// taken.
-pub(super) async fn try_other_slots(
-    coordinator: &Arc<Coordinator>,
-    spec: &AcquireRequest,
-    collector: &mut Arc<VoteCollector>,
-    result: AttemptResult,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
-) -> AttemptResult {
-    let mut result = as_one_slot(result);
-    for _ in 0..MAX_SLOT_ATTEMPTS {
-        let AttemptResult::Failed(AcquireError::Contended { settled, retry_after, .. }) =
-            &mut result
-        else {
-            return result;
-        };
-
-        let slot = match query_slots(coordinator, spec).await {
-            SlotAvailability::Ours(slot) => slot,
-            // Truncating the random number is harmless, because there are few slots.
-            SlotAvailability::Free(free) => free[coordinator.env.random() as usize % free.len()],
-            SlotAvailability::Full(ms) => {
-                *settled = true;
-                *retry_after = ms.map_or(*retry_after, Duration::from_millis);
-                return result;
-            }
-            SlotAvailability::Unknown => return result,
-        };
-
-        *collector =
-            start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
-        result = as_one_slot(attempt::finish(coordinator, spec, collector.clone(), answer).await);
+impl Acquisition<'_> {
+    /// Reacquires the semaphore slot that an earlier attempt of this request holds, if any. This
+    /// keeps a retry from taking a second slot.
+    pub(super) async fn reclaim_previous_slot(&mut self) -> Option<Grant> {
+        let slots = query_slots(self.coordinator, self.spec).await;
+        let SlotAvailability::Ours(slot) = slots else { return None };
+        let collector = self.start_slot_attempt(slot);
+        self.finish_attempt(&collector).await.ok()
     }
-    result
+
+    /// Tries the slots that the nodes report as free, as long as the latest `result` has found its
+    /// slot taken. Updates `collector` to that of the last attempt.
+    pub(super) async fn try_other_slots(
+        &mut self,
+        collector: &mut Arc<VoteCollector>,
+        result: AttemptResult,
+    ) -> AttemptResult {
+        let Self { coordinator, spec, .. } = *self;
+        let mut result = as_one_slot(result);
+        for _ in 0..MAX_SLOT_ATTEMPTS {
+            let Err(AcquireError::Contended { settled, retry_after, .. }) = &mut result else {
+                return result;
+            };
+
+            let slot = match query_slots(coordinator, spec).await {
+                SlotAvailability::Ours(slot) => slot,
+                // Truncating the random number is harmless, because there are few slots.
+                SlotAvailability::Free(free) => {
+                    free[coordinator.env.random() as usize % free.len()]
+                }
+                SlotAvailability::Full(ms) => {
+                    *settled = true;
+                    *retry_after = ms.map_or(*retry_after, Duration::from_millis);
+                    return result;
+                }
+                SlotAvailability::Unknown => return result,
+            };
+
+            *collector = self.start_slot_attempt(slot);
+            result = as_one_slot(self.finish_attempt(collector).await);
+        }
+        result
+    }
+
+    fn start_slot_attempt(&self, slot: u32) -> Arc<VoteCollector> {
+        let name = slot_name(&self.spec.name, slot);
+        start_attempt(self.coordinator, self.spec, name, FanOutOrder::AllAtOnce)
+    }
 }
 
 /// Reads the free slots in the background, and offers them to the first waiters.
