@@ -58,7 +58,8 @@ async fn a_stored_request_ends_a_turn_without_any_subscriber() {
             request_turn(&world, &request);
 
             let passed = grants(&world, &request, workers, job_ms).await;
-            let limit = (TURN + 5) * request.slots;
+            // The other slots finish their own handovers after the first one has been yielded.
+            let limit = (TURN + 5) * request.slots + TURN * (request.slots - 1);
             assert!(passed <= limit, "{passed} for {workers} workers, {job_ms} ms: {request:?}");
         }
     }

@@ -37,7 +37,7 @@ pub struct KeyToLock {
 }
 
 impl KeyToLock {
-    /// Returns whether a waiting request leaves this key to the waiters at its proxy, if it has any.
+    /// Returns whether a waiting request leaves this key to any waiters at its proxy.
     ///
     /// A retry does not, because it must replace the keys of its earlier attempt together, before
     /// they are released.

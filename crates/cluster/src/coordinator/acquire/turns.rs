@@ -55,7 +55,7 @@ impl Turns {
         has_ended || semaphore.is_some_and(|turn| turn.is_owed_elsewhere(true, now))
     }
 
-    /// Returns whether a read has found an older waiter for `name` or its semaphore at another proxy.
+    /// Returns whether another proxy has an older waiter for `name` or its semaphore.
     pub(crate) fn has_requester(&self, name: &LockName) -> bool {
         let turns = self.turns.lock();
         let has_requester = |name: &LockName| turns.peek(name).is_some_and(Turn::has_requester);

@@ -136,7 +136,7 @@ fn order_of(op: &Operation) -> OrderingConstraint {
     match op {
         // Token requests from different proxies have no order either.
         Operation::Tokens { .. } | Operation::Replication { .. } => OrderingConstraint::Any,
-        // An earlier attempt of a request for a plain lock must be found, even if it is being resent.
+        // An earlier attempt on a plain lock must be found, even if it is being resent.
         Operation::Slots { slots: 1, .. } => OrderingConstraint::PerKey,
         // These read only diagnostics and hints. An attempt on the slot itself decides a grant.
         Operation::ReadNotes { .. } | Operation::Slots { .. } | Operation::EstimateSlots { .. } => {
