@@ -43,6 +43,8 @@ pub struct HolderInfo {
     pub sharers: u32,
     /// Whether the lease was revoked and can no longer be renewed.
     pub revoked: bool,
+    /// Whether the lease was released, so that only its hold keeps the lock unavailable.
+    pub released: bool,
     /// The holder's owner label.
     pub owner: Option<OwnerLabel>,
     /// The remaining validity of the lease on a quorum.
@@ -250,6 +252,7 @@ impl Coordinator {
             mode: if sharers > 0 { HoldMode::Shared } else { HoldMode::Exclusive },
             sharers,
             revoked: LockValue::revoked_lease(value).is_some(),
+            released: is_minimum_hold(value),
             owner: LockValue::public_label(value),
             left: left.map(Validity::as_duration).unwrap_or_default(),
             token: self.lease_cache.token(name, value),

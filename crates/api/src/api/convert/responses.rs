@@ -210,6 +210,8 @@ fn holder(slot: u32, held: &HolderInfo) -> proto::Holder {
         slot,
         lease: held.lease.to_string(),
         revoked: held.revoked,
+        released: held.released,
+        hold_left: held.released.then(|| proto_duration(held.left)),
         holders: held.sharers,
         mode: proto_mode(held.mode),
         ..proto::Holder::default()
