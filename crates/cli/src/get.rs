@@ -3,17 +3,17 @@
 use clap::Args;
 use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
-use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState, TreeHolder, Waiter};
+use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState, TreeHolder};
 use redlock_types::text;
 
 use super::table::{Alignment, Table, wrapped};
 use super::waits::{waiter_json, waiter_text};
 use super::{CliError, ClientArgs, ExitCode};
 use crate::error::unexpected_response;
-use crate::hold_lookup;
 use crate::json::{JsonObject, millis};
-use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
-use redlockd_format::holder::{REVOKED_NOTICE, end_time, lease_state, owner_label};
+use redlockd_format::duration::{format_proto_duration, from_proto};
+use redlockd_format::holder::{end_time, owner_label};
+use redlockd_format::lock::{self, Lease, LockDescription, Occupancy};
 
 /// Maximum number of waiters listed in text output.
 const MAX_WAITERS_SHOWN: usize = 5;
@@ -37,65 +37,46 @@ pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
         .client
         .call(async |calls| LockServiceClient::new(calls).get(request.clone()).await)
         .await?;
-    if let Some(slots @ 2..) = args.slots {
-        return print_semaphore(&args, slots, response);
-    }
-
-    let fields = lock_json(&args.name, &response);
     let state = response.state.as_ref().ok_or_else(unexpected_response)?;
-    args.client.try_print(fields, || lock_text(&args.name, state, &response))?;
+    let head = format!("{}: {}", outcome_name(Some(state)), text::name(&args.name));
+
+    let lock = LockDescription::new(&args.name, &response);
+    let (fields, head, lock) = match args.slots {
+        Some(slots @ 2..) => (
+            semaphore_json(&args.name, slots, &response),
+            format!("{head}, {} of {slots} semaphore slots are taken", response.holders.len()),
+            lock.with_slots(&response),
+        ),
+        _ => (lock_json(&args.name, &response), head, lock),
+    };
+    args.client.try_print(fields, || lock_text(head, &lock, &response.votes))?;
     Ok(ExitCode::DONE)
 }
 
-fn lock_text(name: &str, state: &State, response: &GetResponse) -> String {
-    let GetResponse { votes, line: queue, holders, leases_below, tree, .. } = response;
-    let name = text::name(name);
-    let waiters = response.total_waiters.max(response.waiters);
-
-    let mut lines = Vec::new();
-    match state {
-        State::Free(_) => lines.push(format!("free: {name}")),
-        State::Held(_) if !holders.is_empty() => {
-            lines.push(format!("held: {name}, shared by {}", holders.len()));
-            for holder in holders {
-                lines.extend(holder_rows(SHARED_HOLDERS, &[""], holder));
-            }
+/// Formats a lock. `head` starts the first line with the lock's state and name.
+fn lock_text(head: String, lock: &LockDescription<'_>, votes: &[NodeVote]) -> String {
+    let mut lines = match lock.occupancy {
+        Occupancy::Free | Occupancy::Slots => vec![head],
+        Occupancy::Shared => vec![format!("{head}, shared by {}", lock.leases.len())],
+        Occupancy::Exclusive => exclusive_holder_lines(&head, &lock.leases[0]),
+    };
+    for lease in &lock.leases {
+        let slot = format!("  slot {}", lease.holder.slot);
+        match lock.occupancy {
+            Occupancy::Shared => lines.extend(holder_rows(SHARED_HOLDERS, "", lease)),
+            Occupancy::Slots => lines.extend(holder_rows(SLOTS, &slot, lease)),
+            Occupancy::Free | Occupancy::Exclusive => {}
         }
-        State::Held(holder) => lines.extend(exclusive_holder_lines(&name, holder, votes)),
     }
 
-    lines.extend(subtree_lines(*leases_below, tree.as_ref()));
-    lines.extend(wait_queue_lines(waiters, queue));
+    lines.extend(lock.nested_locks().map(|line| below(&line)));
+    if let Some(lease) = &lock.subtree {
+        let head = format!("held: {} and its subtree", text::name(&lease.name));
+        lines.extend(exclusive_holder_lines(&head, lease).iter().map(|line| below(line)));
+    }
+    lines.extend(wait_queue_lines(lock));
     lines.extend(votes.iter().map(vote_text));
     lines.join("\n")
-}
-
-/// Prints the holder of each occupied semaphore slot.
-fn print_semaphore(
-    args: &GetArgs,
-    slots: u32,
-    response: GetResponse,
-) -> Result<ExitCode, CliError> {
-    let fields = semaphore_json(&args.name, slots, &response);
-    let waiters = response.total_waiters.max(response.waiters);
-    let GetResponse { state, holders, line: queue, .. } = response;
-
-    let outcome = outcome_name(state.as_ref());
-    args.client.try_print(fields, || {
-        let head = format!(
-            "{outcome}: {}, {} of {slots} semaphore slots are taken",
-            text::name(&args.name),
-            holders.len()
-        );
-        let mut lines = vec![head];
-        for holder in &holders {
-            let slot = format!("  slot {}", holder.slot);
-            lines.extend(holder_rows(SLOTS, &[&slot], holder));
-        }
-        lines.extend(wait_queue_lines(waiters, &queue));
-        lines.join("\n")
-    })?;
-    Ok(ExitCode::DONE)
 }
 
 /// Formats a detail line, indented by two columns and wrapped.
@@ -108,30 +89,12 @@ fn indented(by: usize, text: &str) -> String {
 }
 
 /// Formats an exclusive holder: owner, remaining time, fencing token and lease metadata.
-fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Vec<String> {
-    let owner = owner_label(&holder.owner);
-    let hold_left = hold_lookup::time_left(holder, votes);
-    let left = hold_left.map_or_else(|| format_proto_duration(holder.time_left), format_duration);
-    let head = format!("held: {name} by {owner} for another {left}");
+fn exclusive_holder_lines(head: &str, lease: &Lease<'_>) -> Vec<String> {
+    let owner = owner_label(&lease.holder.owner);
+    let head = format!("{head} by {owner} for another {}", lease.time_left());
+
     let mut lines = vec![wrapped(&head, 0)];
-
-    let token = holder.fencing_token.map(|token| format!("token {token}, ")).unwrap_or_default();
-    lines.push(below(&format!("{token}lease {}", holder.lease)));
-
-    if holder.revoked {
-        lines.push(below(&format!("revoked: {REVOKED_NOTICE}")));
-    }
-    if let Some(left) = hold_left {
-        let by = if holder.identity.is_empty() {
-            String::new()
-        } else {
-            format!(", set by {}", text::visible(&holder.identity))
-        };
-        lines.push(below(&format!("hold: unavailable until {}{by}", end_time(left))));
-        lines.push(below(lease_state(holder)));
-    }
-
-    lines.extend(lease_metadata_lines(2, holder));
+    lines.extend(lease.terms().iter().chain(&lease.metadata()).map(|line| below(line)));
     lines
 }
 
@@ -142,60 +105,15 @@ const VOTES: Table =
 
 /// Formats a table row and detail lines for one holder of a shared lock or semaphore.
 ///
-/// `before` holds the cells to the left of the owner label.
-fn holder_rows(table: Table, before: &[&str], holder: &Holder) -> Vec<String> {
-    let left = format_proto_duration(holder.time_left);
-    let lease = &holder.lease;
-    let revoked = if holder.revoked { ", revoked" } else { "" };
-    let terms = format!("for another {left}, lease {lease}{revoked}");
+/// `before` is the cell to the left of the owner label.
+fn holder_rows(table: Table, before: &str, lease: &Lease<'_>) -> Vec<String> {
+    let Holder { owner, lease: id, revoked, .. } = lease.holder;
+    let revoked = if *revoked { ", revoked" } else { "" };
+    let terms = format!("for another {}, lease {id}{revoked}", lease.time_left());
 
-    let mut lines = vec![table.row(&[before, &[&holder.owner, &terms]].concat())];
-    lines.extend(lease_metadata_lines(4, holder));
+    let mut lines = vec![table.row(&[before, owner, &terms])];
+    lines.extend(lease.metadata().iter().map(|line| indented(4, line)));
     lines
-}
-
-/// Formats a lease's details: its age, its proxy, the client's address, its last renewal and the
-/// reason for holding the lock.
-///
-/// Returns no lines if the proxy sent no such details.
-fn lease_metadata_lines(indent: usize, holder: &Holder) -> Vec<String> {
-    if holder.held_for.is_none() {
-        return Vec::new();
-    }
-
-    let from = if holder.peer.is_empty() {
-        String::new()
-    } else {
-        format!(", requested from {}", holder.peer)
-    };
-    let held_for = format_proto_duration(holder.held_for);
-    let mut lines = vec![format!("held for {held_for}, via proxy {}{from}", holder.proxy)];
-
-    if holder.renewed_ago.is_some() {
-        lines.push(format!("last renewed {} ago", format_proto_duration(holder.renewed_ago)));
-    }
-    if !holder.reason.is_empty() {
-        lines.push(format!("reason: {}", text::visible(&holder.reason)));
-    }
-    lines.iter().map(|line| indented(indent, line)).collect()
-}
-
-/// Formats the locks held on the ancestors and descendants of a path such as `//a/b`.
-///
-/// The lines give the number of locks held on names below it, and the holder of any subtree lock on
-/// a name above it.
-fn subtree_lines(leases_below: u32, tree: Option<&TreeHolder>) -> Vec<String> {
-    let mut lines = match leases_below {
-        0 => Vec::new(),
-        1 => vec!["1 lock is held on a name nested under this lock's name".to_owned()],
-        more => vec![format!("{more} locks are held on names nested under this lock's name")],
-    };
-
-    if let Some(TreeHolder { name, holder: Some(holder) }) = tree {
-        let subtree = format!("{} and its subtree", text::name(name));
-        lines.extend(exclusive_holder_lines(&subtree, holder, &[]));
-    }
-    lines.iter().map(|line| below(line)).collect()
 }
 
 fn outcome_name(state: Option<&State>) -> &'static str {
@@ -208,7 +126,7 @@ fn lock_json(name: &str, response: &GetResponse) -> JsonObject {
     let mut json = JsonObject::new()
         .text("outcome", outcome_name(state.as_ref()))
         .text("name", name)
-        .merge(hold_lookup::holder(response).map(holder_json));
+        .merge(lock::holder(response).map(holder_json));
     if !holders.is_empty() {
         json = json.list("shared_by", holders.iter().map(holder_json));
     }
@@ -237,10 +155,7 @@ fn tree_json(TreeHolder { name, holder }: &TreeHolder) -> JsonObject {
     JsonObject::new().text("name", name).merge(holder.as_ref().map(holder_json))
 }
 
-/// Formats the wait queue. `waiters` is the number of waiters at all proxies, and `queue` lists the
-/// first of them.
-fn wait_queue_lines(waiters: u32, queue: &[Waiter]) -> Vec<String> {
-    let waiters = queue.len().max(waiters as usize);
+fn wait_queue_lines(&LockDescription { waiters, queue, .. }: &LockDescription<'_>) -> Vec<String> {
     if waiters == 0 {
         return Vec::new();
     }
@@ -312,6 +227,8 @@ fn vote_text(vote: &NodeVote) -> String {
 
 #[cfg(test)]
 mod tests {
+    use redlock_proto::Waiter;
+
     use super::*;
     use crate::test_support::{assert_json, ms};
 

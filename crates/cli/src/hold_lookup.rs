@@ -1,20 +1,17 @@
 //! Looks up when a lock's hold expires. A *hold* keeps a lock unavailable until a set time, without
 //! a running process.
-//!
-//! The commands show the expiry time that the Redis nodes report, not the proxy's `hold_left`
-//! field. That field is reduced by an allowance for clock drift, so it is minutes too short for a
-//! hold of a day.
 
 use std::time::Duration;
 
 use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::operator_service_client::OperatorServiceClient;
-use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState, WhoAmIRequest};
+use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, WhoAmIRequest};
 
 use crate::client_args::OutputFormat;
 use crate::{CliError, ClientArgs, ServerOptions, retry};
 use redlockd_format::duration::from_proto;
+use redlockd_format::lock::hold_left;
 
 /// Timeout for the request that looks up a lock's holder.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,7 +33,7 @@ pub(crate) struct StoredHold {
 pub(crate) async fn find(servers: &ServerOptions, name: &str) -> Option<StoredHold> {
     let (holder, votes) = find_holder(servers, name).await?;
     Some(StoredHold {
-        left: time_left(&holder, &votes)?,
+        left: hold_left(&holder, &votes)?,
         owner: holder.owner,
         reason: holder.reason,
     })
@@ -77,21 +74,4 @@ pub(crate) async fn max_hold(servers: &ServerOptions) -> Option<Duration> {
     let call = async |calls| OperatorServiceClient::new(calls).who_am_i(WhoAmIRequest {}).await;
     let response = client.call_all(LIMIT_TIMEOUT, call).await?.ok()?;
     from_proto(response.max_hold)
-}
-
-/// Returns the holder in a lock's state, or `None` if the lock is free.
-pub(crate) fn holder(response: &GetResponse) -> Option<&Holder> {
-    if let Some(State::Held(holder)) = &response.state { Some(holder) } else { None }
-}
-
-/// Returns the time until a lock's hold expires on the nodes, or `None` if it has no hold.
-///
-/// The result is the median of the times that the nodes report, so that a clock jump on one node
-/// does not change it.
-pub(crate) fn time_left(holder: &Holder, votes: &[NodeVote]) -> Option<Duration> {
-    let guaranteed = from_proto(holder.hold_left)?;
-    let copies = votes.iter().filter(|vote| vote.state() == NodeVoteState::Holder);
-    let mut times: Vec<Duration> = copies.filter_map(|vote| from_proto(vote.time_left)).collect();
-    times.sort_unstable();
-    Some(times.get(times.len() / 2).copied().unwrap_or(guaranteed))
 }

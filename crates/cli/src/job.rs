@@ -11,10 +11,11 @@ use redlock_types::text;
 
 use crate::calendar::{self, Calendar, CalendarUnit, Period, parse_time_of_day, parse_time_zone};
 use crate::json::{JsonObject, millis};
-use crate::marker::{self, Marker, RunResult};
-use crate::{CliError, ClientArgs, ExitCode, hold_lookup};
+use crate::{CliError, ClientArgs, ExitCode, hold_lookup, marker};
 use redlockd_format::duration::from_proto;
 use redlockd_format::holder::{held_for, hold_terms, owner_label, reason_suffix};
+use redlockd_format::job::{Marker, PeriodState, RunResult};
+use redlockd_format::lock;
 
 /// Arguments of `redlockd job`.
 #[derive(Args, Debug)]
@@ -50,92 +51,41 @@ pub struct JobArgs {
     client: ClientArgs,
 }
 
-/// The state of a job in one period.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PeriodState {
-    Succeeded,
-    /// The run failed, and `--also-after-failure` marked the period.
-    Failed,
-    /// An operator placed the marker.
-    Skipped,
-    /// The period has no marker, and is not due yet.
-    Pending,
-    /// The period has no marker, although it is due.
-    Missed,
-    /// The marker has lost its reason, or may have expired.
-    Unknown,
-}
-
-impl PeriodState {
-    /// Returns the state of a period that has `marker`, or `unmarked` if it has none.
-    fn of(marker: Option<&Marker>, unmarked: Self) -> Self {
-        let Some(Marker { holder, .. }) = marker else { return unmarked };
-        match RunResult::parse(&holder.reason) {
-            Some(RunResult { code: ExitCode::DONE, .. }) => Self::Succeeded,
-            Some(_) => Self::Failed,
-            None if holder.held_for.is_some() => Self::Skipped,
-            None => Self::Unknown,
-        }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Succeeded => "succeeded",
-            Self::Failed => "failed",
-            Self::Skipped => "skipped",
-            Self::Pending => "pending",
-            Self::Missed => "missed",
-            Self::Unknown => "unknown",
-        }
-    }
-}
-
 /// One period in the command's output.
 struct PeriodReport {
     label: String,
     state: PeriodState,
-    marker: Option<Holder>,
+    marker: Option<Marker>,
 }
 
 impl PeriodReport {
+    /// Creates a report, whose state is `unmarked` if the period has no marker.
     fn new(period: Period, marker: Option<Marker>, unmarked: PeriodState) -> Self {
-        let state = PeriodState::of(marker.as_ref(), unmarked);
-        Self { label: period.label, state, marker: marker.map(|marker| marker.holder) }
+        Self { label: period.label, state: marker.as_ref().map_or(unmarked, Marker::state), marker }
     }
 
     fn json(&self) -> JsonObject {
-        let result = self.marker.as_ref().and_then(|marker| RunResult::parse(&marker.reason));
+        let holder = self.marker.as_ref().map(|marker| &marker.holder);
+        let result = holder.and_then(|holder| RunResult::parse(&holder.reason));
         JsonObject::new()
             .text("period", &self.label)
             .text("state", self.state.name())
-            .optional("ended_at", result.map(|result| result.ended_at.to_string()))
-            .optional("exit_code", result.map(|result| result.code.0))
-            .optional("owner", self.marker.as_ref().map(|marker| marker.owner.as_str()))
-            .optional("reason", self.marker.as_ref().map(|marker| marker.reason.as_str()))
+            .optional("ended_at", result.map(|result| result.ended_at))
+            .optional("exit_code", result.map(|result| result.exit_code))
+            .optional("owner", holder.map(|holder| holder.owner.as_str()))
+            .optional("reason", holder.map(|holder| holder.reason.as_str()))
     }
 
     fn line(&self) -> String {
-        let label = &self.label;
-        let state = self.state.name();
-        let Some(Holder { owner, reason, .. }) = &self.marker else {
+        let summary = self.marker.as_ref().map(Marker::summary).unwrap_or_else(|| {
             let why = match self.state {
                 PeriodState::Unknown => "its marker may have expired",
                 PeriodState::Pending => "no success yet",
                 _ => "no success is recorded",
             };
-            return format!("  {label}  {state}: {why}");
-        };
-
-        let owner = owner_label(owner);
-        match self.state {
-            PeriodState::Succeeded | PeriodState::Failed => {
-                format!("  {label}  {reason} by {owner}")
-            }
-            PeriodState::Skipped => {
-                format!("  {label}  {state} by {owner}{}", reason_suffix(reason))
-            }
-            _ => format!("  {label}  {state}: marked by {owner}, but the result is not stored"),
-        }
+            format!("{}: {why}", self.state.name())
+        });
+        format!("  {}  {summary}", self.label)
     }
 }
 
@@ -166,7 +116,7 @@ pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
     let is_ok = !matches!(checked.state, PeriodState::Missed | PeriodState::Failed);
     if !(is_ok && args.quiet) {
         let outcome = if is_ok { "ok" } else { "overdue" };
-        let holder = hold_lookup::holder(&lock);
+        let holder = lock::holder(&lock);
         let fields = JsonObject::new()
             .text("outcome", outcome)
             .text("name", &args.name)

@@ -1,24 +1,15 @@
-//! Encodes and parses the records that `run --once-per` stores about a job.
-//!
-//! A period is recorded as done by a hold on a second lock, `NAME@PERIOD`, called the *marker*. The
-//! marker's reason states the result of the run. The reason of the job's own lock names the period
-//! of a run in progress.
-//!
-//! Other versions of redlockd read and write the same names and reasons, so they must not change.
+//! Names and finds the [markers](redlockd_format::job) of a job's calendar periods.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use jiff::Timestamp;
-use redlock_proto::{GetResponse, Holder};
+use redlock_proto::Holder;
 
 use crate::calendar::{CalendarUnit, Period};
-use crate::{CliError, ExitCode, ServerOptions, hold_lookup};
+use crate::{CliError, ServerOptions, hold_lookup};
 use redlockd_format::duration::from_proto;
-use redlockd_format::holder::end_time;
-
-/// The start of the reason of a job's lock. The period's label follows.
-const RUN_REASON: &str = "run for the period ";
+use redlockd_format::job::{Marker, RUN_REASON};
 
 /// How long before a period a lease without a period label must have started to count as older.
 ///
@@ -59,57 +50,6 @@ pub(crate) fn is_earlier_run(holder: &Holder, period: &Period, now: Timestamp) -
     is_earlier && holder.hold_left.is_none()
 }
 
-/// The result of a run, as stored in the reason of its marker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RunResult {
-    pub(crate) code: ExitCode,
-    pub(crate) ended_at: Timestamp,
-}
-
-impl RunResult {
-    /// Returns the reason for the marker of a run that has just ended with `code`.
-    pub(crate) fn reason(code: ExitCode) -> String {
-        let now = end_time(Duration::ZERO);
-        match code {
-            ExitCode::DONE => format!("succeeded at {now}"),
-            ExitCode(code) => format!("failed with exit code {code} at {now}"),
-        }
-    }
-
-    /// Parses a marker's reason. Returns `None` if `run` did not write it.
-    pub(crate) fn parse(reason: &str) -> Option<Self> {
-        let (result, time) = reason.split_once(" at ")?;
-        let code = match result {
-            "succeeded" => 0,
-            failure => failure.strip_prefix("failed with exit code ")?.parse().ok()?,
-        };
-        Some(Self { code: ExitCode(code), ended_at: time.parse().ok()? })
-    }
-}
-
-/// A stored marker.
-#[derive(Debug)]
-pub(crate) struct Marker {
-    pub(crate) holder: Holder,
-    /// The time until the marker expires.
-    pub(crate) left: Duration,
-}
-
-impl Marker {
-    /// Returns the marker in the state of a marker's lock. A plain lease is no marker, because
-    /// `run` takes one to check the lock.
-    pub(crate) fn from_response(response: &GetResponse) -> Option<Self> {
-        let holder = hold_lookup::holder(response)?;
-        let left = match hold_lookup::time_left(holder, &response.votes) {
-            Some(left) => left,
-            // A marker within `limits.max_ttl` becomes a hold only when it is released.
-            None if RunResult::parse(&holder.reason).is_some() => from_proto(holder.time_left)?,
-            None => return None,
-        };
-        Some(Self { holder: holder.clone(), left })
-    }
-}
-
 /// Returns the first of `periods` that has a marker of the job `job`, with that marker.
 pub(crate) async fn find_first(
     servers: &ServerOptions,
@@ -130,8 +70,9 @@ pub(crate) async fn find_first(
 
 #[cfg(test)]
 mod tests {
+    use clap::ValueEnum;
     use jiff::tz::TimeZone;
-    use proptest::prelude::*;
+    use redlockd_format::job::split_marker_name;
 
     use super::*;
     use crate::test_support::ms;
@@ -156,25 +97,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_reasons_of_runs_are_parsed() {
-        let ended_at = "2026-12-27T02:00:41Z".parse().unwrap();
-        for (reason, code) in [
-            ("succeeded at 2026-12-27T02:00:41Z", Some(0)),
-            ("failed with exit code 7 at 2026-12-27T02:00:41Z", Some(7)),
-            ("succeeded at last", None),
-            ("no data at 2026-12-27T02:00:41Z", None),
-            ("", None),
-        ] {
-            let expected = code.map(|code| RunResult { code: ExitCode(code), ended_at });
-            assert_eq!(RunResult::parse(reason), expected, "{reason}");
+    fn the_marker_of_every_unit_is_recognized() {
+        for unit in CalendarUnit::value_variants() {
+            let period = Period::containing(Timestamp::UNIX_EPOCH, *unit, &TimeZone::UTC).unwrap();
+            assert_eq!(split_marker_name(&name("a@b", &period)), Some(("a@b", &*period.label)));
         }
-    }
-
-    proptest! {
-        #[test]
-        fn every_written_reason_is_parsed(code: u8) {
-            let parsed = RunResult::parse(&RunResult::reason(ExitCode(code)));
-            prop_assert_eq!(parsed.map(|result| result.code), Some(ExitCode(code)));
-        }
+        assert_eq!(["ann@web-1", "a@2026", "@2026-12"].map(split_marker_name), [None; 3]);
     }
 }

@@ -7,10 +7,11 @@ use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{GetRequest, GetResponse, Holder, RevokeRequest};
 use redlock_types::text;
 
-use super::{CliError, ClientArgs, ExitCode, ServerOptions, hold_lookup, list, retry};
+use super::{CliError, ClientArgs, ExitCode, ServerOptions, list, retry};
 use crate::json::JsonObject;
-use crate::marker::RunResult;
 use redlockd_format::holder::{counts_as_released, owner_label};
+use redlockd_format::job::RunResult;
+use redlockd_format::lock;
 
 /// Arguments of `redlockd unhold`.
 #[derive(Args, Debug)]
@@ -73,7 +74,7 @@ async fn unhold(args: &UnholdArgs, lock: &str) -> Result<bool, CliError> {
     let name = text::name(lock);
     let state = get(args, lock, 0).await?;
 
-    let Some(holder) = hold_lookup::holder(&state) else {
+    let Some(holder) = lock::holder(&state) else {
         let others = other_markers(&args.client, lock).await;
         args.client.print(
             outcome_json("free", lock).unless_default("markers", others.clone()),

@@ -10,10 +10,6 @@ use redlock_types::text;
 
 use super::duration::{format_duration, from_proto};
 
-/// Explanation shown to users next to a revoked lease.
-pub const REVOKED_NOTICE: &str =
-    "the lease cannot be renewed; the lock is free once it expires or is released";
-
 /// Explanation of what a revocation does not achieve for the lock of a drop-in.
 #[doc(hidden)]
 pub const DROP_IN_NOTICE: &str = "If this drop-in is in the stage `both`, its library's key also \

@@ -118,7 +118,7 @@ async fn the_holder_may_work_until_its_timeout_even_after_a_quarantine() {
 
     assert_contains(&run(&proxy, &["get", "report"]).stdout, &["not released"]);
     let (_, page) = proxy.http_get("/lock?name=report").await;
-    assert_contains(&page, &["not released", "redlockd revoke --now", "in the stage"]);
+    assert_contains(&page, &["Not released", "redlockd revoke --now", "in the stage"]);
     assert_eq!(run(&proxy, &["unhold", "report"]).code, CONFLICT);
 
     let revoke = ["revoke", "report", "--now", "--reason", "stuck"];

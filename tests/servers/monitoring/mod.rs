@@ -19,6 +19,7 @@ use crate::support::*;
 mod stalls;
 mod status_page;
 mod status_page_load;
+mod status_page_locks;
 pub mod traces;
 
 /// Calls `Acquire`, `Renew`, `Check`, `Get` and `Release` on `name` with various outcomes, and

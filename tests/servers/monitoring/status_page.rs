@@ -14,26 +14,26 @@ use crate::api::access::permissions::AccessFixture;
 use crate::support::*;
 
 /// An HTTP response from the status page. `head` holds the status line and headers in lower case.
-struct PageResponse {
-    status: u16,
+pub(super) struct PageResponse {
+    pub status: u16,
     head: String,
-    body: String,
+    pub body: String,
 }
 
 impl PageResponse {
-    fn json(&self) -> Value {
+    pub(super) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
     }
 
-    /// Returns the value of a hidden form field in the page.
-    fn hidden(&self, field: &str) -> String {
+    /// Returns the value of a form field in the page.
+    pub(super) fn hidden(&self, field: &str) -> String {
         let (_, rest) =
             self.body.split_once(&format!("name=\"{field}\" value=\"")).expect("a form");
         rest.split('"').next().unwrap().to_owned()
     }
 }
 
-async fn http_request(
+pub(super) async fn http_request(
     proxy: &Proxy,
     method: &str,
     path: &str,
@@ -60,12 +60,12 @@ async fn http_request(
     PageResponse { status, head: head.to_lowercase(), body: body.to_owned() }
 }
 
-async fn get_page(proxy: &Proxy, path: &str) -> PageResponse {
+pub(super) async fn get_page(proxy: &Proxy, path: &str) -> PageResponse {
     http_request(proxy, "GET", path, &[], &[]).await
 }
 
 /// Reloads the page at `path` until it contains `text`.
-async fn wait_for_page(proxy: &Proxy, path: &str, text: &str) -> PageResponse {
+pub(super) async fn wait_for_page(proxy: &Proxy, path: &str, text: &str) -> PageResponse {
     until(&format!("{text:?} on {path}"), || async {
         let page = get_page(proxy, path).await;
         page.body.contains(text).then_some(page)
@@ -75,11 +75,11 @@ async fn wait_for_page(proxy: &Proxy, path: &str, text: &str) -> PageResponse {
 
 /// Returns the HTTP Basic header that a browser sends when the user enters `caller`'s token as the
 /// password.
-fn basic_auth(caller: &str) -> Vec<String> {
+pub(super) fn basic_auth(caller: &str) -> Vec<String> {
     vec![format!("Authorization: Basic {}", STANDARD.encode(format!("me:rlt_{caller}")))]
 }
 
-fn page_url(page: &str, name: &str) -> String {
+pub(super) fn page_url(page: &str, name: &str) -> String {
     format!("{page}?{}", Serializer::new(String::new()).append_pair("name", name).finish())
 }
 
@@ -180,6 +180,20 @@ async fn page_shows_holders_and_waiters() {
 }
 
 #[tokio::test]
+async fn the_overview_ranks_refused_locks_and_callers() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    hold(proxy, "hot", "me").await;
+    contended(&mut proxy.client().await, request_for("hot")).await;
+
+    let page = wait_for_page(proxy, "/", "<bdi>hot</bdi></a></td><td class=\"number\">1<").await;
+    assert_contains(&page.body, &["Most refused locks", "Busiest callers", "<bdi>127.0.0.1</bdi>"]);
+    let activity = &get_page(proxy, "/index.json").await.json()["overview"]["activity"];
+    assert_eq!(activity["contended"][0]["name"], "hot");
+    assert_eq!(activity["callers"][0]["caller"], "127.0.0.1");
+}
+
+#[tokio::test]
 async fn page_explains_an_outage_and_suggests_a_next_step() {
     let Deployment { mut cluster, proxy } = Deployment::nodes(3).patient().start().await;
     assert_contains(
@@ -194,7 +208,10 @@ async fn page_explains_an_outage_and_suggests_a_next_step() {
         &page.body,
         &["1 node can vote, 2 are needed", " down: ", "Next step: ", "Start "],
     );
-    assert_eq!(get_page(&proxy, "/lock?name=a").await.status, 503);
+
+    let lock = get_page(&proxy, "/lock?name=a").await;
+    assert_eq!(lock.status, 503);
+    assert_contains(&lock.body, &["<div id=\"data\" data-live>", "http-equiv=\"refresh\""]);
 }
 
 #[tokio::test]
@@ -359,6 +376,9 @@ async fn page_enforces_permissions_and_csrf_tokens() {
         403
     );
 
+    let search = http_request(&proxy, "GET", "/lock?name=bil", &basic_auth("billing"), &[]).await;
+    assert_contains(&search.head, &["location: ./locks?prefix=bil"]);
+
     let oncall = basic_auth("oncall");
     let visible = http_request(&proxy, "GET", "/lock?name=bills/1", &oncall, &[]).await;
     assert_eq!(visible.status, 200);
@@ -366,13 +386,11 @@ async fn page_enforces_permissions_and_csrf_tokens() {
     assert!(!visible.body.contains("redlockd revoke"));
     assert_eq!(http_request(&proxy, "GET", "/revoke?name=bills/1", &oncall, &[]).await.status, 403);
 
-    assert_contains(
-        &http_request(&proxy, "GET", "/lock?name=orders/1", &oncall, &[]).await.body,
-        &["<form action=\"./revoke\""],
-    );
-    let form = http_request(&proxy, "GET", "/revoke?name=orders/1", &oncall, &[]).await;
-    assert_contains(&form.body, &["worker", "may keep working for up to", "never two holders"]);
-    let lease = form.hidden("lease");
+    let lease =
+        http_request(&proxy, "GET", "/lock?name=orders/1", &oncall, &[]).await.hidden("lease");
+    let path = format!("/revoke?name=orders/1&lease={lease}");
+    let form = http_request(&proxy, "GET", &path, &oncall, &[]).await;
+    assert_contains(&form.body, &["worker", "may keep working for up to"]);
     let csrf_token = form.hidden("slip");
     let fields = |csrf_token| {
         [("name", "orders/1"), ("lease", &*lease), ("reason", "it hangs"), ("slip", csrf_token)]
@@ -387,17 +405,13 @@ async fn page_enforces_permissions_and_csrf_tokens() {
     }
 
     let submitted = http_request(&proxy, "POST", "/revoke", &oncall, &fields(&csrf_token)).await;
-    assert_eq!(submitted.status, 303, "{}", submitted.body);
-    assert_contains(&submitted.head, &["location: ./lock?name=orders%2f1"]);
+    assert_eq!(submitted.status, 200, "{}", submitted.body);
     assert_contains(
         &http_request(&proxy, "GET", "/lock?name=orders/1", &oncall, &[]).await.body,
         &["Revoked: "],
     );
-    assert_eq!(
-        http_request(&proxy, "POST", "/revoke", &oncall, &fields(&csrf_token)).await.status,
-        403,
-        "a CSRF token is valid only once"
-    );
+    http_request(&proxy, "POST", "/revoke", &oncall, &fields(&csrf_token)).await;
+    assert_eq!(proxy.log().matches("a lock was revoked").count(), 1, "a CSRF token acts once");
 
     assert_contains(&proxy.log(), &["a lock was revoked", "it hangs", "oncall"]);
     assert!(!proxy.log().contains(&csrf_token));

@@ -17,7 +17,7 @@ const SERVER_RULES: DependencyRules = &[
     ("proto_descriptors", &["proto"]),
     ("transport", &[]),
     ("grpc", &["proto", "proto_descriptors", "transport"]),
-    ("status_page", &["html_builder", "proto", "proto_descriptors", "transport"]),
+    ("status_page", &["proto", "proto_descriptors", "transport"]),
     ("admin", &["proto", "status_page", "transport"]),
 ];
 

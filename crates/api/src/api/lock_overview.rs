@@ -7,7 +7,7 @@ use redlock_types::owner::is_on_host;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::task::spawn_boxed;
 use redlockd_engine::admission::permissions::Permission;
-use redlockd_engine::inspection::lock_summary::{LockFilter, owner_without_pid};
+use redlockd_engine::inspection::lock_summary::LockFilter;
 use redlockd_engine::lease::OwnerLabel;
 
 use super::convert;
@@ -94,7 +94,7 @@ impl Api {
     ) -> Result<OverviewFilter, ApiError> {
         let prefix = convert::prefix(&message.prefix)?;
         authorizer.may_see_below(prefix.as_str())?;
-        let owner = convert::share(&message.owner)?;
+        let owner = convert::owner(&message.owner)?.map(|owner| owner.as_str().to_owned());
         let host = convert::host(&message.host)?.map(str::to_ascii_lowercase);
         Ok(OverviewFilter {
             filter: LockFilter { prefix, owner, seen_by: authorizer.visibility() },
@@ -177,7 +177,7 @@ impl Api {
 
         let at_risk = self.sessions.at_risk().into_iter().filter(|lease| {
             let label = lease.owner.as_ref().map_or("", OwnerLabel::as_str);
-            view.filter.matches(lease.name.as_str(), owner_without_pid(label))
+            view.filter.matches(lease.name.as_str(), label)
                 && view.host.as_ref().is_none_or(|host| is_on_host(label, host))
         });
         response.at_risk = at_risk.map(convert::at_risk).collect();

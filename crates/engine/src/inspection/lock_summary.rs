@@ -7,8 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use redlock_types::owner::is_drop_in;
-pub use redlock_types::owner::owner_without_pid;
+use redlock_types::owner::{is_drop_in, is_owner, owner_without_pid};
 
 use super::lock_listing::LockListingEntry;
 use crate::admission::permissions::{Permission, PermissionSet};
@@ -30,7 +29,8 @@ const MAX_OWNERS: usize = 4_096;
 pub struct LockFilter {
     /// The prefix that lock names must have.
     pub prefix: NamePrefix,
-    /// The owner label that locks must have, without its `:pid` suffix. `None` matches any owner.
+    /// The owner label that locks must have. One without a `:pid` suffix matches all of that
+    /// owner's processes. `None` matches any owner.
     pub owner: Option<String>,
     /// The permissions of the caller, which hide the locks that it may not see. `None` hides
     /// nothing.
@@ -38,10 +38,11 @@ pub struct LockFilter {
 }
 
 impl LockFilter {
-    /// Returns whether a lock passes the filter. `owner` must be a result of [`owner_without_pid`].
-    pub fn matches(&self, name: &str, owner: &str) -> bool {
+    /// Returns whether the lock `name`, held under the owner label `label`, passes the filter.
+    pub fn matches(&self, name: &str, label: &str) -> bool {
+        let has_owner = |owner| is_owner(label, owner) || owner_without_pid(label) == owner;
         name.starts_with(self.prefix.as_str())
-            && self.owner.as_ref().is_none_or(|wanted| wanted == owner)
+            && self.owner.as_deref().is_none_or(has_owner)
             && self
                 .seen_by
                 .as_ref()
@@ -115,13 +116,12 @@ impl LockSummary {
 
         let label = stored.owner();
         let label = label.as_ref().map_or("", OwnerLabel::as_str);
-        let owner = owner_without_pid(label);
-        if !self.view.matches(name.as_str(), owner) {
+        if !self.view.matches(name.as_str(), label) {
             return;
         }
 
         self.locks += 1;
-        self.count_owner(owner);
+        self.count_owner(owner_without_pid(label));
         insert_bounded(&mut self.first, MAX_FIRST_LOCKS, name.clone(), || {
             row.listing_entry(value, asked_ms)
         });
@@ -265,6 +265,7 @@ mod tests {
             names(LockFilter { owner: Some("a@m".to_owned()), ..view("") }),
             ["bills/1", "orders/1", "secret"]
         );
+        assert_eq!(names(LockFilter { owner: Some("a@m:2".to_owned()), ..view("") }), ["bills/1"]);
         let see = NamePatterns::new(vec!["orders/*".to_owned(), "bills/*".to_owned()]).unwrap();
         let seen_by = Some(Arc::new(PermissionSet { see, ..PermissionSet::default() }));
         let restricted = LockFilter { seen_by, ..view("") };

@@ -8,7 +8,7 @@
 use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use redlock_types::owner::{is_on_host, owner_without_pid};
+use redlock_types::owner::is_on_host;
 
 use super::lock_summary::{LockFilter, LockSummary, ScannedLock};
 use crate::lease::{LockName, OwnerLabel};
@@ -66,7 +66,7 @@ impl LockSummaryBuilder {
         let label = label.as_ref().map_or("", OwnerLabel::as_str);
         stored.value.as_ref().is_some_and(|value| !value.is_empty())
             && self.host.as_ref().is_none_or(|host| is_on_host(label, host))
-            && self.first_node.view().matches(name.as_str(), owner_without_pid(label))
+            && self.first_node.view().matches(name.as_str(), label)
     }
 
     /// Returns whether the scans of all nodes are still needed. Once there are too many locks to

@@ -1,118 +1,135 @@
-//! HTML components shared by the status pages: lock and owner links, and tables.
+//! HTML components shared by the status pages: links, notices and the table of held locks.
 
-use std::fmt::Display;
-
+use maud::{Markup, html};
+use redlock_types::owner::{is_drop_in, owner_without_pid};
 use redlock_types::text;
-use redlockd_engine::inspection::lock_summary::owner_without_pid;
+use redlockd_api::api::error::ApiError;
 use redlockd_format::counts::count;
 use redlockd_format::duration::format_proto_duration;
+use redlockd_format::health::HealthLevel;
 use redlockd_format::holder::{listed_hold, other_holders};
+use redlockd_format::job::{RunResult, split_marker_name};
 use url::form_urlencoded::Serializer;
 
-use crate::html_builder::HtmlBuilder;
 use crate::proto::HeldLock;
 
-/// Builds a page URL with percent-encoded query parameters.
+/// Maximum number of rows in a table of the overview.
+pub(super) const MAX_TABLE_ROWS: usize = 10;
+
+/// Builds a page URL with percent-encoded query parameters. Omits the empty ones.
 ///
 /// All URLs are relative, so that a reverse proxy can serve the pages under a path prefix.
 pub(super) fn address(page: &str, fields: &[(&str, &str)]) -> String {
+    let fields = fields.iter().filter(|(_, value)| !value.is_empty());
     format!("{page}?{}", Serializer::new(String::new()).extend_pairs(fields).finish())
 }
 
-/// Appends client-supplied text to the page, with invisible characters made visible.
+/// Renders client-supplied text, with invisible characters made visible.
 ///
 /// A `bdi` element keeps the text from changing the direction of the surrounding text.
-pub(super) fn untrusted_text(page: &mut HtmlBuilder, text: &str) {
-    page.leaf("bdi", &[], text::visible(text));
+pub(super) fn untrusted_text(text: &str) -> Markup {
+    html! { bdi { (text::visible(text)) } }
 }
 
-/// Appends a lock name as a link to the lock's page.
-pub(super) fn lock(page: &mut HtmlBuilder, name: &str) {
-    page.tag("a", &[("href", &address("./lock", &[("name", name)]))], |link| {
-        untrusted_text(link, &text::name(name))
-    });
-}
-
-/// Appends the name of a lock's owner as a link to the list of that owner's locks.
-///
-/// The link omits the process ID from the owner label.
-pub(super) fn owner(page: &mut HtmlBuilder, label: &str) {
-    if label.is_empty() {
-        page.leaf("span", &[("class", &"soft")], "no label");
-        return;
+/// Renders text whose parts between backticks become `code` elements.
+pub(super) fn text_with_code(text: &str) -> Markup {
+    html! {
+        @for (number, part) in text.split('`').enumerate() {
+            @if number % 2 == 1 { code { (part) } } @else { (part) }
+        }
     }
-
-    let url = address("./locks", &[("owner", owner_without_pid(label))]);
-    page.tag("a", &[("href", &url)], |link| untrusted_text(link, label));
 }
 
-/// Appends a right-aligned table cell.
-pub(super) fn number_cell(row: &mut HtmlBuilder, text: impl Display) {
-    row.leaf("td", &[("class", &"number")], text);
+/// Renders a lock name as a link to the lock's page.
+pub(super) fn lock(name: &str) -> Markup {
+    html! { a href=(address("./lock", &[("name", name)])) { (untrusted_text(&text::name(name))) } }
 }
 
-/// Appends a table header. A label that starts with `#` marks a right-aligned numeric column.
-pub(super) fn table_header(table: &mut HtmlBuilder, labels: &[&str]) {
-    table.tag("thead", &[], |head| {
-        head.tag("tr", &[], |row| {
-            for head in labels {
-                match head.strip_prefix('#') {
-                    Some(head) => row.leaf("th", &[("class", &"number")], head),
-                    None => row.leaf("th", &[], head),
+/// Renders an owner label as a link to the list of that owner's locks.
+pub(super) fn owner(label: &str) -> Markup {
+    // A drop-in has another label for each of its locks.
+    let filter = if is_drop_in(label) { owner_without_pid(label) } else { label };
+    html! {
+        @if label.is_empty() {
+            span.soft { "no label" }
+        } @else {
+            a href=(address("./locks", &[("owner", filter)])) { (untrusted_text(label)) }
+        }
+    }
+}
+
+/// Renders `: REASON`, or nothing for an empty reason.
+pub(super) fn reason(reason: &str) -> Markup {
+    html! { @if !reason.is_empty() { ": " (untrusted_text(reason)) } }
+}
+
+/// Returns `text` with a capital first letter.
+pub(super) fn capitalized(text: &str) -> String {
+    let mut letters = text.chars();
+    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
+}
+
+/// Renders a page's headline in a box whose colour shows `level`.
+pub(super) fn verdict(level: HealthLevel, content: Markup) -> Markup {
+    let class = match level {
+        HealthLevel::Good => "verdict good",
+        HealthLevel::Fair => "verdict fair",
+        HealthLevel::Bad => "verdict bad",
+    };
+    html! { section class=(class) { (content) } }
+}
+
+/// Renders an error, with a list item for each node's diagnostic.
+pub(super) fn error(failure: &ApiError) -> Markup {
+    let text = failure.text();
+    let mut lines = text.lines();
+    let headline = capitalized(lines.next().unwrap_or_default().trim_end_matches('.'));
+    let content = html! {
+        h1 { (headline) "." }
+        ul { @for line in lines { li { (line.trim()) } } }
+    };
+    verdict(HealthLevel::Bad, content)
+}
+
+/// Renders the notice that replaces the data of a failed lookup. `subject` names that data.
+pub(super) fn failed_lookup(subject: &str, failure: &ApiError) -> Markup {
+    html! { p.bad-text { "Cannot look up " (subject) ": " (failure.message) } }
+}
+
+/// Renders a table of held locks with their holders, ages and remaining times.
+pub(super) fn held_locks<'a>(locks: impl IntoIterator<Item = &'a HeldLock>) -> Markup {
+    html! {
+        table {
+            thead { tr { th { "Lock" } th.number { "Held for" } th.number { "Time left" } } }
+            tbody { @for held in locks { (held_lock_row(held)) } }
+        }
+    }
+}
+
+fn held_lock_row(held: &HeldLock) -> Markup {
+    // A marker outlasts the next period, so its expiry would suggest that it blocks that period.
+    let is_marker =
+        split_marker_name(&held.name).is_some() && RunResult::parse(&held.reason).is_some();
+    let hold = listed_hold(held).filter(|_| !is_marker);
+    let left = format_proto_duration(held.hold_ends_in.or(held.time_left));
+
+    html! {
+        tr {
+            td {
+                (lock(&held.name))
+                small {
+                    (owner(&held.owner)) (other_holders(held.holders as usize))
+                    @if let Some(hold) = hold { ", " (hold) }
+                    (reason(&held.reason))
                 }
+                // On the holder's line, these would seem to own its reason.
+                @if held.revoked { small { "revoked" } }
+                @if held.waiters > 0 { small { (count(held.waiters.into(), "client")) " waiting" } }
             }
-        });
-    });
-}
-
-/// Appends a table body with one row per item, whose cells `write_row` appends.
-pub(super) fn table_body<T>(
-    table: &mut HtmlBuilder,
-    items: impl IntoIterator<Item = T>,
-    write_row: impl Fn(&mut HtmlBuilder, T),
-) {
-    table.tag("tbody", &[], |body| {
-        for item in items {
-            body.tag("tr", &[], |row| write_row(row, item));
+            td.number { (format_proto_duration(held.held_for)) }
+            td.number { @if is_marker { "period done" } @else { (left) } }
         }
-    });
-}
-
-/// Appends a table of held locks with their holders, ages and remaining times.
-pub(super) fn held(page: &mut HtmlBuilder, locks: &[HeldLock]) {
-    page.tag("table", &[], |table| {
-        table_header(table, &["Lock", "#Held for", "#Time left"]);
-        table_body(table, locks, held_lock_row);
-    });
-}
-
-fn held_lock_row(row: &mut HtmlBuilder, held: &HeldLock) {
-    row.tag("td", &[], |cell| {
-        lock(cell, &held.name);
-        cell.tag("small", &[], |small| {
-            owner(small, &held.owner);
-            small.text(other_holders(held.holders as usize));
-            if let Some(hold) = listed_hold(held) {
-                small.text(format!(", {hold}"));
-            }
-            if !held.reason.is_empty() {
-                small.text(": ");
-                untrusted_text(small, &held.reason);
-            }
-        });
-
-        // On the holder's line, these would seem to own its reason.
-        if held.revoked {
-            cell.leaf("small", &[], "revoked");
-        }
-        if held.waiters > 0 {
-            cell.leaf("small", &[], format!("{} waiting", count(held.waiters.into(), "client")));
-        }
-    });
-
-    // This cell is empty for a very recent lease, whose age is not recorded yet.
-    number_cell(row, format_proto_duration(held.held_for));
-    number_cell(row, format_proto_duration(held.hold_ends_in.or(held.time_left)));
+    }
 }
 
 #[cfg(test)]
@@ -123,10 +140,8 @@ mod tests {
     fn a_reason_follows_its_holder() {
         let (owner, reason) = ("ann".to_owned(), "import".to_owned());
         let lock = HeldLock { owner, reason, waiters: 2, revoked: true, ..HeldLock::default() };
-        let mut page = HtmlBuilder::default();
-        held(&mut page, &[lock]);
 
-        let page = page.finish();
+        let page = held_locks([&lock]).into_string();
         assert!(page.contains("ann</bdi></a>: <bdi>import</bdi></small>"), "{page}");
         assert!(page.contains("<small>2 clients waiting</small>"), "{page}");
     }

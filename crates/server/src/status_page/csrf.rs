@@ -16,25 +16,27 @@ use tokio::time::Instant;
 /// How long a CSRF token stays valid.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
-/// Maximum number of unused CSRF tokens to keep. Beyond this, the oldest is discarded.
+/// Maximum number of CSRF tokens to keep. Beyond this, the oldest is discarded.
 const MAX_TOKENS: usize = 1_000;
 
-/// The CSRF tokens that have been issued but not used yet.
+/// The CSRF tokens that have been issued. `T` is the result of a token's action.
 ///
 /// They are keyed by SHA-256 hash, so that lookup timing does not reveal how much of a guessed
 /// token is correct.
-pub(super) struct CsrfTokens {
-    issued: Mutex<HashMap<[u8; 32], IssuedCsrfToken>>,
+pub(super) struct CsrfTokens<T> {
+    issued: Mutex<HashMap<[u8; 32], IssuedCsrfToken<T>>>,
     env: Arc<dyn Env>,
 }
 
-struct IssuedCsrfToken {
+struct IssuedCsrfToken<T> {
     identity: String,
     action: String,
     expires_at: Instant,
+    /// The result of the action, or `None` if the token is unused.
+    result: Option<T>,
 }
 
-impl CsrfTokens {
+impl<T: Clone> CsrfTokens<T> {
     /// Creates an empty token store.
     pub(super) fn new(env: Arc<dyn Env>) -> Self {
         Self { issued: Mutex::default(), env }
@@ -57,20 +59,29 @@ impl CsrfTokens {
             identity: identity.to_owned(),
             action: action.to_owned(),
             expires_at: now + TOKEN_LIFETIME,
+            result: None,
         };
         issued.insert(sha256(&secret), token);
         secret
     }
 
-    /// Consumes a token. Returns whether it was issued for this identity and action and has not
-    /// expired.
-    pub(super) fn redeem(&self, secret: &str, identity: &str, action: &str) -> bool {
-        let token = self.issued.lock().remove(&sha256(secret));
-        token.is_some_and(|token| {
-            token.expires_at > self.env.now()
-                && token.identity == identity
-                && token.action == action
-        })
+    /// Calls `perform` on a token's first use, and returns that result on every use, because a
+    /// double click submits a form twice.
+    ///
+    /// Returns `None` if the token was not issued for this identity and action, or has expired.
+    pub(super) fn redeem(
+        &self,
+        secret: &str,
+        identity: &str,
+        action: &str,
+        perform: impl FnOnce() -> T,
+    ) -> Option<T> {
+        let mut issued = self.issued.lock();
+        let token = issued.get_mut(&sha256(secret))?;
+        let is_valid = token.expires_at > self.env.now()
+            && token.identity == identity
+            && token.action == action;
+        is_valid.then(|| token.result.get_or_insert_with(perform).clone())
     }
 }
 
@@ -108,24 +119,22 @@ mod tests {
     fn tokens_are_single_use_bound_and_expiring() {
         let clock = Arc::new(ManualClock(Mutex::new(SystemEnv.now())));
         let tokens = CsrfTokens::new(clock.clone());
-        let token = tokens.issue("oncall", "revoke a");
-        assert!(
-            tokens.redeem(&token, "oncall", "revoke a")
-                && !tokens.redeem(&token, "oncall", "revoke a")
-        );
-        assert!(!tokens.redeem(&tokens.issue("oncall", "revoke a"), "ci", "revoke a"));
-        assert!(!tokens.redeem(&tokens.issue("oncall", "revoke a"), "oncall", "revoke b"));
-        assert!(!tokens.redeem("", "oncall", "revoke a"));
-        let late = tokens.issue("oncall", "revoke a");
+        let issue = || tokens.issue("oncall", "revoke a");
+        let redeem = |token: &str, result| tokens.redeem(token, "oncall", "revoke a", || result);
+
+        let token = issue();
+        assert_eq!([redeem(&token, 1), redeem(&token, 2)], [Some(1); 2]);
+        assert_eq!(tokens.redeem(&issue(), "ci", "revoke a", || 1), None);
+        assert_eq!(tokens.redeem(&issue(), "oncall", "revoke b", || 1), None);
+        assert_eq!(redeem("", 1), None);
+
+        let late = issue();
         *clock.0.lock() += TOKEN_LIFETIME;
-        assert!(!tokens.redeem(&late, "oncall", "revoke a"));
-        let first = tokens.issue("oncall", "revoke a");
+        assert_eq!(redeem(&late, 1), None);
+
+        let first = issue();
         *clock.0.lock() += Duration::from_secs(1);
-        let others: Vec<String> =
-            (0..MAX_TOKENS).map(|_| tokens.issue("oncall", "revoke a")).collect();
-        assert!(
-            !tokens.redeem(&first, "oncall", "revoke a")
-                && tokens.redeem(&others[0], "oncall", "revoke a")
-        );
+        let others: Vec<String> = (0..MAX_TOKENS).map(|_| issue()).collect();
+        assert_eq!([redeem(&first, 1), redeem(&others[0], 1)], [None, Some(1)]);
     }
 }

@@ -1,269 +1,268 @@
-//! Renders the status page's dashboard (health, held locks, waiters and nodes).
+//! The overview page: health, wait queues, held locks, recent activity and nodes.
 
+use axum::http::StatusCode;
+use axum::response::Response;
+use futures::future::OptionFuture;
+use maud::{Markup, html};
 use redlock_types::text::format_latency;
 use redlockd_format::counts::number;
 use redlockd_format::duration::{format_proto_duration, format_proto_offset, from_proto};
-use redlockd_format::health::{HealthSummary, failing_nodes_first, loss_history, state_name};
+use redlockd_format::health::{
+    HealthLevel, HealthSummary, failing_nodes_first, loss_history, state_name, summarize_health,
+};
 use redlockd_format::lock_tables::LockTables;
 use redlockd_format::settings;
+use serde_json::{Value, json as object};
 
-use super::components::{held, lock, number_cell, owner, table_body, table_header};
-use super::wait_queues::{self, SlowQueue};
-use crate::html_builder::HtmlBuilder;
+use super::components::{
+    MAX_TABLE_ROWS, failed_lookup, held_locks, lock, owner, text_with_code, verdict,
+};
+use super::layout::PageLayout;
+use super::request::{Lookup, PageRequest};
+use super::{activity, json, response, wait_queues};
 use crate::proto::{
     Deadlock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse, NodeRole, NodeState, NodeStatus,
     OverviewResponse, OwnerShare,
 };
 
-/// Maximum number of rows per table.
-const MAX_TABLE_ROWS: usize = 10;
-
-/// The data shown on the dashboard.
-pub(super) struct DashboardData<'a> {
-    /// Health summary for the top of the page.
-    pub health: &'a HealthSummary,
-    /// The held locks, their owners, and any leases that are in danger of being lost.
-    pub overview: &'a OverviewResponse,
-    /// Wait queues and deadlocks.
-    pub waits: &'a ListWaitsResponse,
-    /// Wait queues whose first waiter has waited unusually long.
-    pub slow_queues: Vec<SlowQueue<'a>>,
-    /// Node states, or `None` if the client may not list the nodes.
-    pub nodes: Option<&'a ListNodesResponse>,
+/// The data of the overview page.
+struct Dashboard {
+    health: HealthSummary,
+    overview: OverviewResponse,
+    waits: Lookup<ListWaitsResponse>,
+    /// The node states, or `None` if the client may not list the nodes.
+    nodes: Option<Lookup<ListNodesResponse>>,
 }
 
-/// Renders the dashboard.
-pub(super) fn render(
-    page: &mut HtmlBuilder,
-    &DashboardData { health, overview, waits, ref slow_queues, nodes }: &DashboardData<'_>,
-) {
-    let class = format!("verdict {}", super::css_class(health.level));
-    page.tag("section", &[("class", &class)], |section| health_summary(section, health));
-
-    // The table of nodes comes first only while it explains a problem.
-    let has_failing_node = !health.problems.is_empty();
-    if has_failing_node && let Some(nodes) = nodes {
-        node_table(page, nodes);
-    }
-
-    current_problems(page, &waits.deadlocks, &overview.at_risk);
-    wait_queues::slow_queues(page, slow_queues);
-    page.tag("div", &[("class", &"sides")], |sides| {
-        sides.tag("section", &[], |section| wait_queues::queue_table(section, waits));
-        sides.tag("section", &[], |section| locks(section, overview));
-        sides.tag("section", &[], |section| owners(section, &overview.owners));
-    });
-
-    if !has_failing_node && let Some(nodes) = nodes {
-        node_table(page, nodes);
-    }
-}
-
-fn health_summary(section: &mut HtmlBuilder, health: &HealthSummary) {
-    section.leaf("h1", &[], &health.headline);
-
-    if !health.problems.is_empty() {
-        section.tag("ul", &[], |list| {
-            for problem in &health.problems {
-                list.tag("li", &[], |item| text_with_code(item, problem));
-            }
-        });
-    }
-
-    if let Some(step) = &health.next_step {
-        section.tag("p", &[], |line| {
-            line.leaf("strong", &[], "Next step: ");
-            text_with_code(line, step);
-        });
-    }
-}
-
-/// Appends text, rendering the parts between backticks as `code` elements.
-pub(super) fn text_with_code(line: &mut HtmlBuilder, text: &str) {
-    for (number, part) in text.split('`').enumerate() {
-        if number % 2 == 1 { line.leaf("code", &[], part) } else { line.text(part) }
-    }
-}
-
-fn current_problems(page: &mut HtmlBuilder, deadlocks: &[Deadlock], at_risk: &[LeaseAtRisk]) {
-    if at_risk.is_empty() && deadlocks.is_empty() {
-        return;
-    }
-
-    page.leaf("h2", &[], "Current problems");
-    for deadlock in deadlocks {
-        wait_queues::render_deadlock(page, deadlock);
-    }
-    if at_risk.is_empty() {
-        return;
-    }
-
-    page.tag("table", &[], |table| {
-        table_header(table, &["Leases at risk", "#Expires in"]);
-        table_body(table, at_risk.iter().take(MAX_TABLE_ROWS), lease_at_risk_row);
-    });
-
-    if at_risk.len() > MAX_TABLE_ROWS {
-        page.leaf(
-            "p",
-            &[("class", &"soft")],
-            format!("And {} more.", at_risk.len() - MAX_TABLE_ROWS),
-        );
-    }
-}
-
-fn lease_at_risk_row(row: &mut HtmlBuilder, lease: &LeaseAtRisk) {
-    let reason = lease.detail.lines().next().unwrap_or_default();
-    row.tag("td", &[], |cell| {
-        lock(cell, &lease.name);
-        cell.tag("small", &[], |small| {
-            owner(small, &lease.owner);
-            small.text(format!(": {reason}"));
-        });
-    });
-    number_cell(row, format_proto_duration(lease.validity));
-}
-
-fn locks(section: &mut HtmlBuilder, overview: &OverviewResponse) {
-    let tables = LockTables::new(overview);
-    section.leaf("h2", &[], "Locks");
-    section.leaf("p", &[("class", &"soft")], tables.count_summary(overview));
-
-    let mut shown = 0;
-    for (title, locks) in
-        [("Longest-held locks", &tables.leases), ("Finished jobs and other holds", &tables.holds)]
-    {
-        let rows = &locks[..locks.len().min(MAX_TABLE_ROWS)];
-        if !rows.is_empty() {
-            section.leaf("h3", &[], title);
-            held(section, rows);
-        }
-        shown += rows.len() as u64;
-    }
-
-    if overview.locks > shown {
-        section.tag("p", &[], |line| {
-            line.text(format!("And {} more. ", number(overview.locks - shown)));
-            line.leaf("a", &[("href", &"./locks")], "List locks by name");
-        });
-    }
-}
-
-fn owners(section: &mut HtmlBuilder, shares: &[OwnerShare]) {
-    if shares.is_empty() {
-        return;
-    }
-
-    section.leaf("h2", &[], "Locks by owner");
-    section.leaf(
-        "p",
-        &[("class", &"soft")],
-        "Locks whose owners differ only in their process ID are counted together.",
-    );
-    section.tag("table", &[], |table| {
-        table_header(table, &["Owner", "#Locks"]);
-        table_body(table, shares.iter().take(MAX_TABLE_ROWS), |row, share| {
-            row.tag("td", &[], |cell| owner(cell, &share.owner));
-            number_cell(row, number(share.locks));
-        });
-    });
-}
-
-fn node_table(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
-    page.leaf("h2", &[("id", &"nodes")], "Nodes");
-    page.tag("table", &[], |table| {
-        table.tag("thead", &[], |head| {
-            head.tag("tr", &[], |row| {
-                row.leaf("th", &[], "Server");
-                row.leaf("th", &[], "State");
-                row.leaf("th", &[("class", &"number")], "Round trip");
-                for wide in ["Clock offset", "Uptime"] {
-                    row.leaf("th", &[("class", &"number wide")], wide);
-                }
-                row.leaf("th", &[("class", &"wide")], "Version");
-            });
-        });
-        table_body(table, failing_nodes_first(nodes), node_row);
-    });
-
-    cluster_settings(page, nodes);
-}
-
-fn cluster_settings(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
-    if let Some(warning) = settings::rejected_config(nodes) {
-        page.tag("p", &[("class", &"fair-text")], |paragraph| text_with_code(paragraph, &warning));
-    }
-
-    for group in &nodes.groups {
-        let label =
-            if nodes.groups.len() > 1 { format!("Group {}: ", group.name) } else { String::new() };
-        for line in group.settings.iter().flat_map(settings::lines) {
-            page.tag("p", &[("class", &"soft")], |paragraph| {
-                text_with_code(paragraph, &format!("{label}{line}"))
-            });
-        }
-    }
-}
-
-fn node_row(row: &mut HtmlBuilder, node: &NodeStatus) {
-    row.tag("td", &[], |cell| {
-        cell.text(&node.node);
-        if node.role() == NodeRole::Fence {
-            cell.leaf("small", &[], "counter server");
-        } else if !node.name.is_empty() && node.name != node.node {
-            cell.leaf("small", &[], format!("name: {}", node.name));
-        }
-        if !node.primary.is_empty() {
-            cell.leaf("small", &[], format!("primary: {}", node.primary));
-        }
-    });
-
-    row.tag("td", &[], |cell| {
-        let class = match node.state() {
-            _ if node.standby => "soft",
-            NodeState::Up => "good-text",
-            NodeState::Quarantined => "fair-text",
-            _ => "bad-text",
-        };
-        cell.leaf("span", &[("class", &class)], state_name(node));
-        for loss in loss_history(node) {
-            cell.leaf("small", &[], loss);
-        }
-    });
-
-    let round_trip = match from_proto(node.round_trip) {
-        Some(time) if node.state() == NodeState::Up => format_latency(time),
-        _ => String::new(),
+pub(super) async fn page(request: PageRequest) -> Response {
+    let overview = match request.overview("").await {
+        Ok(overview) => overview,
+        Err(failure) => return request.error_response(failure),
     };
-    number_cell(row, round_trip);
+    // Without the `operate` permission, each refresh would cause another denied request.
+    let may_list_nodes = request.source.as_ref().is_some_and(|source| source.cluster.is_some());
+    let nodes = may_list_nodes.then(|| request.api.list_nodes(request.context()));
+    let nodes = OptionFuture::from(nodes).await;
+    let dashboard = Dashboard::new(overview, request.waits("").await, nodes);
+    if request.wants_json {
+        return response::json(StatusCode::OK, &dashboard.into_json());
+    }
 
-    let clock_offset = format_proto_offset(node.clock_offset);
-    row.leaf("td", &[("class", &"number wide")], clock_offset);
-    row.leaf("td", &[("class", &"number wide")], format_proto_duration(node.uptime));
-    row.leaf("td", &[("class", &"wide")], &node.version);
+    let level = dashboard.health.level;
+    let title =
+        if level == HealthLevel::Bad { "No locks are granted" } else { "Locks are granted" };
+    let layout = PageLayout {
+        health_level: level,
+        section: "Overview",
+        json: "./index.json".to_owned(),
+        ..request.layout(title)
+    };
+    let long_waits = match &dashboard.waits {
+        Ok(waits) => wait_queues::long_waits(&request, waits).await,
+        Err(_) => Markup::default(),
+    };
+    request.respond(layout, Ok(dashboard.render(long_waits)))
+}
+
+impl Dashboard {
+    fn new(
+        overview: OverviewResponse,
+        waits: Lookup<ListWaitsResponse>,
+        nodes: Option<Lookup<ListNodesResponse>>,
+    ) -> Self {
+        let health = summarize_health(&overview, nodes.iter().flatten().next());
+        Self { health, overview, waits, nodes }
+    }
+
+    fn into_json(self) -> Value {
+        let Self { health, overview, waits, nodes } = self;
+        let mut body = object!({
+            "granting": health.level != HealthLevel::Bad,
+            "sentence": health.headline,
+            "wrong": health.problems,
+            "first_step": health.next_step,
+            "overview": json::object("OverviewResponse", &overview),
+        });
+        json::insert(&mut body, "waits", waits.map(|it| json::object("ListWaitsResponse", &it)));
+
+        let list = |nodes| json::object("ListNodesResponse", &nodes)["nodes"].take();
+        json::insert(&mut body, "nodes", nodes.map_or(Ok(Value::Null), |nodes| nodes.map(list)));
+        body
+    }
+
+    fn render(&self, long_waits: Markup) -> Markup {
+        let Self { health, overview, waits, nodes } = self;
+        let deadlocks = waits.as_ref().map_or(&[][..], |waits| &waits.deadlocks);
+        let nodes = nodes.as_ref().map(node_table).unwrap_or_default();
+
+        html! {
+            (verdict(health.level, health_summary(health)))
+            // The table of nodes comes first only while it explains a problem.
+            @if !health.problems.is_empty() { (nodes) }
+            (current_problems(deadlocks, &overview.at_risk))
+            (long_waits)
+            div.sides {
+                section { (wait_queues::queue_table(waits)) }
+                section { (locks(overview, waits)) }
+                section { (owners(&overview.owners)) }
+                @if let Some(recent) = &overview.activity { (activity::render(recent)) }
+            }
+            @if health.problems.is_empty() { (nodes) }
+        }
+    }
+}
+
+fn health_summary(health: &HealthSummary) -> Markup {
+    html! {
+        h1 { (health.headline) }
+        @if !health.problems.is_empty() {
+            ul { @for problem in &health.problems { li { (text_with_code(problem)) } } }
+        }
+        @if let Some(step) = &health.next_step {
+            p { strong { "Next step: " } (text_with_code(step)) }
+        }
+    }
+}
+
+fn current_problems(deadlocks: &[Deadlock], at_risk: &[LeaseAtRisk]) -> Markup {
+    html! {
+        @if !at_risk.is_empty() || !deadlocks.is_empty() { h2 { "Current problems" } }
+        @for deadlock in deadlocks { (wait_queues::deadlock(deadlock)) }
+        @if !at_risk.is_empty() {
+            table {
+                thead { tr { th { "Leases at risk" } th.number { "Expires in" } } }
+                tbody { @for lease in at_risk.iter().take(MAX_TABLE_ROWS) {
+                    @let why = lease.detail.lines().next().unwrap_or_default();
+                    tr {
+                        td { (lock(&lease.name)) small { (owner(&lease.owner)) ": " (why) } }
+                        td.number { (format_proto_duration(lease.validity)) }
+                    }
+                } }
+            }
+        }
+        @if at_risk.len() > MAX_TABLE_ROWS {
+            p.soft { "And " (at_risk.len() - MAX_TABLE_ROWS) " more." }
+        }
+    }
+}
+
+fn locks(overview: &OverviewResponse, waits: &Lookup<ListWaitsResponse>) -> Markup {
+    let mut tables = LockTables::new(overview);
+    let summary = tables.count_summary(overview);
+    for table in [&mut tables.leases, &mut tables.holds] {
+        table.truncate(MAX_TABLE_ROWS);
+        // The table of wait queues reports a failed lookup.
+        wait_queues::add_total_waiters(table, waits);
+    }
+    let LockTables { leases, holds, .. } = tables;
+    let more = overview.locks.saturating_sub((leases.len() + holds.len()) as u64);
+
+    html! {
+        h2 { "Locks" }
+        p.soft { (summary) }
+        @if !leases.is_empty() { h3 { "Longest-held locks" } (held_locks(&leases)) }
+        @if !holds.is_empty() { h3 { "Finished jobs and other holds" } (held_locks(&holds)) }
+        @if more > 0 {
+            p { "And " (number(more)) " more. " a href="./locks" { "List locks by name" } }
+        }
+    }
+}
+
+fn owners(shares: &[OwnerShare]) -> Markup {
+    html! {
+        @if !shares.is_empty() {
+            h2 { "Locks by owner" }
+            p.soft {
+                @if shares.len() > MAX_TABLE_ROWS { "These owners hold the most locks. " }
+                "Locks whose owners differ only in their process ID are counted together."
+            }
+            table {
+                thead { tr { th { "Owner" } th.number { "Locks" } } }
+                tbody { @for share in shares.iter().take(MAX_TABLE_ROWS) {
+                    tr { td { (owner(&share.owner)) } td.number { (number(share.locks)) } }
+                } }
+            }
+        }
+    }
+}
+
+fn node_table(nodes: &Lookup<ListNodesResponse>) -> Markup {
+    html! {
+        h2 #nodes { "Nodes" }
+        @match nodes {
+            Err(failure) => (failed_lookup("the nodes", failure)),
+            Ok(nodes) => {
+                table {
+                    thead { tr {
+                        th { "Server" } th { "State" } th.number { "Round trip" }
+                        th.number.wide { "Clock offset" } th.number.wide { "Uptime" }
+                        th.wide { "Version" }
+                    } }
+                    tbody { @for node in failing_nodes_first(nodes) { (node_row(node)) } }
+                }
+                (cluster_settings(nodes))
+            },
+        }
+    }
+}
+
+fn cluster_settings(nodes: &ListNodesResponse) -> Markup {
+    html! {
+        @if let Some(warning) = settings::rejected_config(nodes) {
+            p.fair-text { (text_with_code(&warning)) }
+        }
+        @for group in &nodes.groups {
+            @for line in group.settings.iter().flat_map(settings::lines) {
+                p.soft {
+                    @if nodes.groups.len() > 1 { "Group " (group.name) ": " }
+                    (text_with_code(&line))
+                }
+            }
+        }
+    }
+}
+
+fn node_row(node: &NodeStatus) -> Markup {
+    let class = match node.state() {
+        _ if node.standby => "soft",
+        NodeState::Up => "good-text",
+        NodeState::Quarantined => "fair-text",
+        _ => "bad-text",
+    };
+    let round_trip = from_proto(node.round_trip).filter(|_| node.state() == NodeState::Up);
+
+    html! {
+        tr {
+            td {
+                (node.node)
+                @if node.role() == NodeRole::Fence {
+                    small { "counter server" }
+                } @else if !node.name.is_empty() && node.name != node.node {
+                    small { "name: " (node.name) }
+                }
+                @if !node.primary.is_empty() { small { "primary: " (node.primary) } }
+            }
+            td {
+                span class=(class) { (state_name(node)) }
+                @for loss in loss_history(node) { small { (loss) } }
+            }
+            td.number { (round_trip.map(format_latency).unwrap_or_default()) }
+            td.number.wide { (format_proto_offset(node.clock_offset)) }
+            td.number.wide { (format_proto_duration(node.uptime)) }
+            td.wide { (node.version) }
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use redlockd_format::health::summarize_health;
-
     use super::*;
     use crate::proto::HeldLock;
 
     fn page(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
-        let mut page = HtmlBuilder::default();
-        let (health, waits) = (summarize_health(overview, nodes), ListWaitsResponse::default());
-        render(
-            &mut page,
-            &DashboardData {
-                health: &health,
-                overview,
-                waits: &waits,
-                slow_queues: Vec::new(),
-                nodes,
-            },
-        );
-        page.finish()
+        let waits = Ok(ListWaitsResponse::default());
+        let dashboard = Dashboard::new(overview.clone(), waits, nodes.cloned().map(Ok));
+        dashboard.render(Markup::default()).into_string()
     }
 
     fn healthy() -> OverviewResponse {

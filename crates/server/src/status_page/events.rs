@@ -2,61 +2,54 @@
 
 use std::time::Duration;
 
+use maud::{Markup, html};
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::history::{EventText, describe_event};
 
-use super::components::{owner, table_body, untrusted_text};
-use super::dashboard::text_with_code;
-use crate::html_builder::HtmlBuilder;
+use super::components::{failed_lookup, owner, text_with_code, untrusted_text};
+use super::request::Lookup;
 use crate::proto::{HistoryEvent, HistoryEventKind, HistoryResponse};
 
 /// Minimum number of recorded releases needed to estimate how long a lock is typically held.
 const MIN_HOLD_SAMPLES: usize = 3;
 
 /// Renders the "Recent events" section of a lock's status page, with the newest event first.
-pub(super) fn render(page: &mut HtmlBuilder, history: &HistoryResponse) {
-    page.leaf("h2", &[], "Recent events");
-    if history.events.is_empty() {
-        let period = format_proto_duration(history.reaches_back);
-        let text = format!("No events recorded by this proxy in the last {period}.");
-        page.leaf("p", &[("class", &"soft")], text);
-        return;
+pub(super) fn render(history: &Lookup<HistoryResponse>) -> Markup {
+    html! {
+        h2 { "Recent events" }
+        @match history {
+            Err(failure) => (failed_lookup("the events", failure)),
+            Ok(history) if history.events.is_empty() => p.soft {
+                "No events recorded by this proxy in the last "
+                (format_proto_duration(history.reaches_back)) "."
+            },
+            Ok(history) => {
+                table { tbody {
+                    @for event in history.events.iter().rev() { (row(event, &history.proxy)) }
+                } }
+                p.soft {
+                    (text_with_code("Only events recorded by this proxy are shown. `redlockd \
+                        history` merges the events of all proxies listed in `--server`."))
+                }
+            },
+        }
     }
-
-    page.tag("table", &[], |table| {
-        table_body(table, history.events.iter().rev(), |row, event| {
-            let age = format!("{} ago", format_proto_duration(event.ago));
-            row.leaf("td", &[("class", &"when")], age);
-            row.tag("td", &[], |cell| render_event(cell, event, &history.proxy));
-        });
-    });
-
-    page.tag("p", &[("class", &"soft")], |line| {
-        text_with_code(
-            line,
-            "Only events recorded by this proxy are shown. `redlockd history` merges the events of \
-             all proxies listed in `--server`.",
-        );
-    });
 }
 
-fn render_event(cell: &mut HtmlBuilder, event: &HistoryEvent, proxy: &str) {
+fn row(event: &HistoryEvent, proxy: &str) -> Markup {
     let EventText { kind, before_owner, after_owner, detail } = describe_event(event, proxy);
-    cell.text(format!("{kind} {before_owner} "));
-    owner(cell, &event.owner);
-    cell.text(after_owner);
-
-    if let Some(first_line) = detail.lines().next() {
-        cell.tag("small", &[], |small| untrusted_text(small, first_line));
-    }
-
-    // Unlike `redlockd history`, the page cannot check an expiry against other proxies' events.
-    if event.kind() == HistoryEventKind::Expired {
-        cell.leaf(
-            "small",
-            &[],
-            "The lease may have been renewed or released through another proxy.",
-        );
+    html! {
+        tr {
+            td.when { (format_proto_duration(event.ago)) " ago" }
+            td {
+                (kind) " " (before_owner) " " (owner(&event.owner)) (after_owner)
+                @if let Some(line) = detail.lines().next() { small { (untrusted_text(line)) } }
+                // Unlike `redlockd history`, the page cannot check other proxies' events.
+                @if event.kind() == HistoryEventKind::Expired {
+                    small { "The lease may have been renewed or released through another proxy." }
+                }
+            }
+        }
     }
 }
 
@@ -104,21 +97,16 @@ mod tests {
     #[test]
     fn events_are_rendered_newest_first() {
         let kinds = (1..=8).filter_map(|kind| HistoryEventKind::try_from(kind).ok());
-        let mut page = HtmlBuilder::default();
-        render(
-            &mut page,
-            &history(kinds.zip((1..=8).rev()).map(|(kind, ago)| event(kind, ago)).collect()),
-        );
-        let page = page.finish();
+        let events = kinds.zip((1..=8).rev()).map(|(kind, ago)| event(kind, ago)).collect();
+        let page = render(&Ok(history(events))).into_string();
         assert!(
             !page.contains("<b>") && !page.contains("<i>") && !page.contains("unspecified"),
             "{page}"
         );
         assert!(page.find("refused to ").unwrap() < page.find("granted to ").unwrap(), "{page}");
         assert_eq!(page.matches("<tr>").count(), 8);
-        let mut page = HtmlBuilder::default();
-        render(&mut page, &history(Vec::new()));
-        assert!(page.finish().contains("No events recorded by this proxy in the last 1m."));
+        let empty = render(&Ok(history(Vec::new()))).into_string();
+        assert!(empty.contains("No events recorded by this proxy in the last 1m."));
     }
 
     #[test]

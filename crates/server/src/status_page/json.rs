@@ -4,6 +4,7 @@
 
 use prost::Message;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage, Value as Field};
+use redlockd_api::api::error::ApiError;
 use serde_json::{Map, Value, json};
 
 use crate::proto_descriptors::DESCRIPTOR_POOL;
@@ -19,6 +20,15 @@ pub(super) fn object(name: &str, message: &impl Message) -> Value {
         Ok(message) => fields(&message),
         Err(_) => Value::Null,
     }
+}
+
+/// Adds the result of a lookup to the object `body`. If the lookup has failed, its key is `null`,
+/// and `failed_lookups` has the error under the same key.
+pub(super) fn insert(body: &mut Value, key: &str, lookup: Result<Value, ApiError>) {
+    body[key] = lookup.unwrap_or_else(|failure| {
+        body["failed_lookups"][key] = failure.text().into();
+        Value::Null
+    });
 }
 
 fn fields(message: &DynamicMessage) -> Value {

@@ -1,14 +1,15 @@
 //! The layout shared by all status pages: HTML head, navigation, lock search field and footer.
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use maud::{DOCTYPE, Markup, PreEscaped, html};
 use redlockd_api::access::ANYBODY;
 use redlockd_cluster::hash::sha256;
 use redlockd_format::health::{HealthLevel, cluster_label};
-
-use crate::html_builder::HtmlBuilder;
+use redlockd_format::holder::end_time;
 
 const STYLE: &str = include_str!("style.css");
 const REFRESH_SCRIPT: &str = include_str!("auto_refresh.js");
@@ -16,11 +17,12 @@ const REFRESH_SCRIPT: &str = include_str!("auto_refresh.js");
 /// The `Content-Security-Policy` header of every status page, which keeps injected markup from
 /// running.
 ///
-/// It allows only the built-in style sheet and script, and forms that submit to this origin.
+/// It allows only the built-in style sheet and script. Forms and the script's refresh can reach
+/// only this origin.
 pub(super) static CONTENT_SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "default-src 'none'; style-src {}; script-src {}; img-src data:; form-action 'self'; \
-         base-uri 'none'; frame-ancestors 'none'",
+        "default-src 'none'; style-src {}; script-src {}; img-src data:; connect-src 'self'; \
+         form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
         hash_source(STYLE),
         hash_source(REFRESH_SCRIPT)
     )
@@ -51,46 +53,44 @@ pub(super) struct PageLayout<'a> {
     pub source: Option<&'a ClusterAndProxy>,
     /// The label of the navigation link that leads to this page, or empty.
     pub section: &'a str,
-    /// Whether the page reloads itself periodically.
+    /// Whether the page refreshes its data periodically.
     pub is_live: bool,
     /// Initial value of the search field.
     pub name: &'a str,
     /// URL of the JSON version of the page, or empty if there is none.
     pub json: String,
+    /// The content above the data, such as a form. A refresh does not replace it.
+    pub controls: Markup,
 }
 
 impl PageLayout<'_> {
-    /// Renders a complete HTML document whose main content is written by `inside`.
-    pub(super) fn render(&self, inside: impl FnOnce(&mut HtmlBuilder)) -> String {
-        let mut page = HtmlBuilder::default();
-        page.tag("html", &[("lang", &"en")], |html| {
-            html.tag("head", &[], |head| self.head(head));
-            html.tag("body", &[], |body| {
-                self.header(body);
-                body.tag("main", &[], inside);
-                self.footer(body);
-            });
-        });
-        page.finish()
-    }
-
-    fn head(&self, head: &mut HtmlBuilder) {
-        head.void("meta", &[("charset", &"utf-8")]);
-        head.void(
-            "meta",
-            &[("name", &"viewport"), ("content", &"width=device-width, initial-scale=1")],
-        );
-        head.leaf("title", &[], &self.title);
-        head.void("link", &[("rel", &"icon"), ("href", &self.favicon_url())]);
-        head.style(STYLE);
-
-        if self.is_live {
-            head.script(REFRESH_SCRIPT);
-            // Without JavaScript a reload cannot wait for typing to finish, so reload less often.
-            head.tag("noscript", &[], |head| {
-                head.void("meta", &[("http-equiv", &"refresh"), ("content", &"15")])
-            });
-        }
+    /// Renders a complete HTML document around `data`.
+    pub(super) fn render(&self, data: Markup) -> String {
+        let proxy = self.source.map_or("", |source| &source.proxy);
+        let page = html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (self.title) " · redlockd " (proxy) }
+                    link #icon rel="icon" href=(self.favicon_url());
+                    style { (PreEscaped(STYLE)) }
+                    @if self.is_live {
+                        script { (PreEscaped(REFRESH_SCRIPT)) }
+                        // A reload discards typed text, so it happens less often.
+                        noscript { meta http-equiv="refresh" content="15"; }
+                    }
+                }
+                body {
+                    p #stale role="status" {}
+                    (self.header())
+                    main { (self.controls) div #data data-live[self.is_live] { (data) } }
+                    footer { @if !self.json.is_empty() { a href=(self.json) { "View as JSON" } } }
+                }
+            }
+        };
+        page.into_string()
     }
 
     fn favicon_url(&self) -> String {
@@ -105,85 +105,44 @@ impl PageLayout<'_> {
         )
     }
 
-    fn header(&self, body: &mut HtmlBuilder) {
-        body.tag("header", &[], |header| {
-            header.leaf("a", &[("href", &"./")], "redlockd");
-            self.navigation(header);
-            self.search_form(header);
-
-            match self.identity {
-                "" => {}
-                ANYBODY => header.leaf("a", &[("href", &"./login")], "Log in"),
-                identity => header.leaf("small", &[], format!("Logged in as {identity}")),
+    fn header(&self) -> Markup {
+        let link = |label: &str, url: &str| {
+            let current = (label == self.section).then_some("page");
+            html! { a href=(url) aria-current=[current] { (label) } }
+        };
+        html! {
+            header {
+                a href="./" { "redlockd" }
+                @if let Some(source) = self.source {
+                    nav {
+                        (link("Overview", "./")) (link("Locks", "./locks"))
+                        (link("Waits", "./#waits"))
+                        @if source.cluster.is_some() { (link("Nodes", "./#nodes")) }
+                    }
+                }
+                form action="./lock" {
+                    input name="name" type="search" aria-label="Lock name or prefix"
+                        placeholder="Lock name or prefix" value=(self.name) autocapitalize="none"
+                        autocomplete="off" spellcheck="false" required;
+                    button { "Search" }
+                }
+                @match self.identity {
+                    "" => {},
+                    ANYBODY => a href="./login" { "Log in" },
+                    identity => small { "Logged in as " (identity) },
+                }
+                p.source {
+                    @if let Some(ClusterAndProxy { cluster, proxy }) = self.source {
+                        @if let Some(nodes) = cluster {
+                            span title=(nodes.join(", ")) { "Cluster " (cluster_label(nodes)) }
+                        }
+                        span { "Proxy " (proxy) }
+                        span { "Version " (env!("CARGO_PKG_VERSION")) }
+                    }
+                    span #updated { "Data from " (end_time(Duration::ZERO)) }
+                }
             }
-            self.cluster_and_proxy(header);
-        });
-    }
-
-    fn search_form(&self, header: &mut HtmlBuilder) {
-        header.tag("form", &[("action", &"./lock")], |form| {
-            form.void(
-                "input",
-                &[
-                    ("name", &"name"),
-                    ("type", &"search"),
-                    ("aria-label", &"Lock name or prefix"),
-                    ("placeholder", &"Lock name or prefix"),
-                    ("value", &self.name),
-                    ("autocapitalize", &"none"),
-                    ("autocomplete", &"off"),
-                    ("spellcheck", &"false"),
-                    ("required", &""),
-                ],
-            );
-            form.leaf("button", &[], "Search");
-        });
-    }
-
-    fn cluster_and_proxy(&self, header: &mut HtmlBuilder) {
-        let Some(ClusterAndProxy { cluster, proxy }) = self.source else { return };
-        header.tag("p", &[("class", &"source")], |line| {
-            if let Some(nodes) = cluster {
-                line.leaf(
-                    "span",
-                    &[("title", &nodes.join(", "))],
-                    format!("Cluster {}", cluster_label(nodes)),
-                );
-            }
-            line.leaf("span", &[], format!("Proxy {proxy}"));
-            line.leaf("span", &[], concat!("Version ", env!("CARGO_PKG_VERSION")));
-        });
-    }
-
-    fn navigation(&self, header: &mut HtmlBuilder) {
-        let Some(source) = self.source else { return };
-        header.tag("nav", &[], |nav| {
-            self.navigation_link(nav, "Overview", "./");
-            self.navigation_link(nav, "Locks", "./locks");
-            self.navigation_link(nav, "Waits", "./#waits");
-            if source.cluster.is_some() {
-                self.navigation_link(nav, "Nodes", "./#nodes");
-            }
-        });
-    }
-
-    fn navigation_link(&self, nav: &mut HtmlBuilder, label: &str, url: &str) {
-        if label == self.section {
-            nav.leaf("a", &[("href", &url), ("aria-current", &"page")], label);
-        } else {
-            nav.leaf("a", &[("href", &url)], label);
         }
-    }
-
-    fn footer(&self, body: &mut HtmlBuilder) {
-        body.tag("footer", &[], |footer| {
-            if self.is_live {
-                footer.text("Refreshes every 5 seconds. ");
-            }
-            if !self.json.is_empty() {
-                footer.leaf("a", &[("href", &self.json)], "View as JSON");
-            }
-        });
     }
 }
 
@@ -212,8 +171,9 @@ mod tests {
             is_live: true,
             name: "\"><script>",
             json: "./lock.json?name=\"><script>".to_owned(),
+            controls: Markup::default(),
         };
-        let page = layout.render(|_| {});
+        let page = layout.render(Markup::default());
         assert_eq!(page.matches("<script>").count(), 1, "{page}");
         assert!(!page.contains("<b>") && !page.contains(" style="), "{page}");
     }

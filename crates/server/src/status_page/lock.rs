@@ -1,398 +1,299 @@
-//! Renders the detail page of one lock (holder, waiters, history and node states) and the revoke
-//! form.
+//! The page of one lock: its holders, its job's periods, its waiters, its history and its state on
+//! each node.
 
-use std::time::Duration;
+use std::cmp::Reverse;
 
-use redlock_types::owner::is_drop_in;
+use axum::http::StatusCode;
+use axum::response::Response;
+use futures::future::{OptionFuture, try_join_all};
+use maud::{Markup, html};
 use redlock_types::text;
-use redlockd_format::counts::lock_count_summary;
+use redlockd_engine::admission::permissions::Permission;
+use redlockd_engine::operations::semaphore::{MAX_NAME_BYTES, MAX_SLOTS};
+use redlockd_format::counts::{count, lock_count_summary};
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
-use redlockd_format::holder::{
-    DROP_IN_NOTICE, REVOKED_NOTICE, counts_as_released, end_time, held_for, lease_state,
-    other_holders,
-};
+use redlockd_format::holder::counts_as_released;
+use redlockd_format::job::{Marker, RUN_REASON, split_marker_name};
+use redlockd_format::lock::{Lease, LockDescription, Occupancy};
 
 use super::components::{
-    address, held, number_cell, owner, table_body, table_header, untrusted_text,
+    self, address, capitalized, failed_lookup, held_locks, owner, text_with_code, untrusted_text,
 };
-use super::dashboard::text_with_code;
-use super::{events, wait_queues};
-use crate::html_builder::HtmlBuilder;
-use crate::proto::get_response::State;
-use crate::proto::{
-    GetResponse, HistoryResponse, Holder, NodeVote, NodeVoteState, OverviewResponse,
-};
+use super::layout::PageLayout;
+use super::request::{Lookup, PageRequest};
+use super::{events, json, response, revoke, wait_queues};
+use crate::proto::{GetRequest, GetResponse, NodeVote, NodeVoteState, OverviewResponse};
 
-/// How the status page lets the current user revoke a lock: with a form, with a CLI command, or not
-/// at all.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RevokeMethod {
-    /// The page shows a revoke form, because the user is authenticated and has the `force`
-    /// permission.
-    Form,
-    /// The page shows a `redlockd revoke` command to copy, because the proxy does not authenticate
-    /// users.
-    Command,
-    /// The page offers nothing, because the user is not allowed to revoke this lock from the page.
-    None,
-}
+/// Maximum number of a job's periods that its page shows. Each needs a lookup.
+const MAX_PERIODS: usize = 10;
 
-/// Renders the detail page of a lock. `prefix_matches` holds the locks whose names start with
-/// `name`.
-pub(super) fn render(
-    page: &mut HtmlBuilder,
-    name: &str,
-    lock: &GetResponse,
-    history: &HistoryResponse,
-    revoke_method: RevokeMethod,
-    prefix_matches: Option<&OverviewResponse>,
-) {
-    page.tag("h1", &[], |head| {
-        untrusted_text(head, &text::name(name));
-        let (class, word) = match &lock.state {
-            Some(State::Held(holder)) if holder.revoked => ("sign fair-text", "revoked"),
-            Some(State::Held(_)) => ("sign good-text", "held"),
-            _ => ("sign soft", "free"),
-        };
-        head.leaf("span", &[("class", &class)], word);
-    });
-
-    match &lock.state {
-        Some(State::Held(holder)) => {
-            holder_summary(page, holder, lock);
-            lease_details(page, holder, events::typical_hold_time(history));
-            if lock.holders.len() > 1 {
-                shared_holder_table(page, &lock.holders);
-            }
-            revoke_section(page, name, holder, lock, revoke_method);
-        }
-        _ => page.leaf("p", &[], "This lock is not held."),
+pub(super) async fn page(request: PageRequest) -> Response {
+    let name = request.field("name");
+    if request.wants_json {
+        return json_page(&request, name).await.unwrap_or_else(|error| response::failure(&error));
     }
-    wait_queues::waiter_table(page, &lock.line, lock.total_waiters);
 
-    if let Some(prefix_matches) = prefix_matches
-        && !prefix_matches.first.is_empty()
+    // The search field also takes a prefix. A `Get` of it would be logged as a denied request.
+    if let Some(rights) = request.api.visibility(request.credentials.clone())
+        && !rights.allow(Permission::See, name)
+        && rights.can_see_prefix(name)
     {
-        page.leaf("h2", &[], "Locks with this prefix");
-        page.leaf("p", &[("class", &"soft")], lock_count_summary(prefix_matches));
-        held(page, &prefix_matches.first);
+        return response::redirect(&address("./locks", &[("prefix", name)]));
     }
 
-    events::render(page, history);
-    votes(page, &lock.votes);
-}
-
-fn holder_summary(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
-    page.tag("p", &[], |line| {
-        line.text("Held by ");
-        owner(line, &holder.owner);
-        line.text(other_holders(lock.holders.len()));
-        line.text(held_for(holder));
-        line.text(describe_expiry(holder));
-    });
-
-    if holder.revoked {
-        page.tag("p", &[], |line| {
-            line.leaf("strong", &[("class", &"fair-text")], "Revoked: ");
-            line.text(format!("{REVOKED_NOTICE}."));
-        });
-    }
-}
-
-fn describe_expiry(holder: &Holder) -> String {
-    if let Some(left) = from_proto(holder.hold_ends_in.or(holder.hold_left)) {
-        return format!(
-            ". A hold keeps the lock unavailable for another {}, until {}.",
-            format_duration(left),
-            end_time(left)
-        );
-    }
-
-    let unless = if holder.revoked { "" } else { " unless renewed" };
-    format!(". The lease expires in {}{unless}.", format_proto_duration(holder.time_left))
-}
-
-/// Formats the time of a lease's last renewal. Returns an empty string if none is recorded.
-fn last_renewed(holder: &Holder) -> String {
-    holder
-        .renewed_ago
-        .map(|ago| format!("{} ago", format_proto_duration(Some(ago))))
-        .unwrap_or_default()
-}
-
-fn lease_details(page: &mut HtmlBuilder, holder: &Holder, typical_hold: Option<Duration>) {
-    page.tag("dl", &[], |list| {
-        definition(list, "Reason", &holder.reason);
-        definition(list, "Identity", &holder.identity);
-
-        if holder.hold_left.is_some() {
-            definition(list, "Lease", lease_state(holder));
+    let trimmed = text::without_margin(name);
+    let controls = html! {
+        @if trimmed != name && !trimmed.is_empty() {
+            p.fair-text {
+                "This name starts or ends with whitespace. Did you mean "
+                (components::lock(trimmed)) "?"
+            }
         }
-        definition(list, "Last renewed", &last_renewed(holder));
-        if let Some(time) = typical_hold {
-            definition(list, "Typical hold time", &format!("about {}", format_duration(time)));
-        }
-
-        definition(list, "Client address", &holder.peer);
-        definition(list, "Proxy", &holder.proxy);
-        if let Some(token) = holder.fencing_token {
-            definition(list, "Fencing token", &token.to_string());
-        }
-        definition(list, "Lease ID", &holder.lease);
-    });
-}
-
-/// Appends an entry to a description list, unless `value` is empty.
-fn definition(list: &mut HtmlBuilder, term: &str, value: &str) {
-    if !value.is_empty() {
-        list.leaf("dt", &[], term);
-        list.leaf("dd", &[], text::visible(value));
-    }
-}
-
-fn shared_holder_table(page: &mut HtmlBuilder, holders: &[Holder]) {
-    page.tag("table", &[], |table| {
-        table_header(table, &["Shared by", "#Last renewed", "#Time left"]);
-        table_body(table, holders, |row, holder| {
-            row.tag("td", &[], |cell| owner(cell, &holder.owner));
-            number_cell(row, last_renewed(holder));
-            number_cell(row, format_proto_duration(holder.time_left));
-        });
-    });
-}
-
-/// Renders a paragraph that explains how a revocation affects the holder and the waiters.
-pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
-    if is_drop_in(&holder.owner) {
-        page.tag("p", &[], |line| text_with_code(line, DROP_IN_NOTICE));
-    }
-    if counts_as_released(holder) {
-        return page.leaf("p", &[], "Ending the hold frees the lock immediately.");
-    }
-    if holder.hold_left.is_some() {
-        let text = "Revoking with --now frees the lock at once, even if the holder is still working. \
-            Without --now, the lock is freed after the holder stops and releases it.";
-        return page.leaf("p", &[], text);
-    }
-
-    page.tag("p", &[], |line| {
-        owner(line, &holder.owner);
-        let left = format_proto_duration(holder.time_left);
-        line.text(format!(
-            " may keep working for up to {left}. The revoked lease cannot be renewed. The lock \
-             stays held until that lease ends, so there are never two holders. "
-        ));
-        line.text(match lock.total_waiters {
-            0 => "No clients are waiting for the lock.".to_owned(),
-            1 => "The waiting client can then acquire the lock.".to_owned(),
-            waiters => format!("The first of {waiters} waiting clients can then acquire the lock."),
-        });
-    });
-}
-
-/// Renders the `redlockd revoke` command for this lease, quoted for a shell.
-pub(super) fn revoke_command(page: &mut HtmlBuilder, name: &str, holder: &Holder) {
-    let now = if holder.hold_left.is_some() { " --now" } else { "" };
-    let command = if counts_as_released(holder) {
-        "unhold".to_owned()
-    } else {
-        format!("revoke{now} --lease {}", holder.lease)
     };
-    let text =
-        format!("redlockd {command} --reason 'why' -- {}", redlock_types::text::shell_quote(name));
-    page.leaf("code", &[("class", &"copy")], text);
+    let json = address("./lock.json", &[("name", name)]);
+    let layout = PageLayout { name, json, controls, ..request.layout(&text::visible(name)) };
+    request.respond(layout, render(&request, name).await)
 }
 
-fn revoke_section(
-    page: &mut HtmlBuilder,
-    name: &str,
-    holder: &Holder,
-    lock: &GetResponse,
-    revoke_method: RevokeMethod,
-) {
-    if holder.revoked || revoke_method == RevokeMethod::None {
-        return;
+async fn json_page(request: &PageRequest, name: &str) -> Lookup<Response> {
+    let mut body = json::object("GetResponse", &request.lock(name).await?);
+    body["name"] = name.into();
+    let history = request.history(name).await;
+    json::insert(&mut body, "history", history.map(|it| json::object("HistoryResponse", &it)));
+    Ok(response::json(StatusCode::OK, &body))
+}
+
+async fn render(request: &PageRequest, name: &str) -> Lookup<Markup> {
+    let state = request.lock(name).await?;
+    let mut lock = LockDescription::new(name, &state);
+
+    // A semaphore's size is not stored, so the lookup covers every possible slot.
+    let may_have_slots = lock.occupancy != Occupancy::Shared && name.len() <= MAX_NAME_BYTES;
+    let all_slots = GetRequest { name: name.to_owned(), slots: MAX_SLOTS };
+    let slots = may_have_slots.then(|| request.api.get(all_slots, request.context()));
+    let slots = OptionFuture::from(slots).await;
+    if let Some(Ok(slots)) = &slots
+        && slots.holders.iter().any(|holder| holder.slot > 0)
+    {
+        lock = lock.with_slots(slots);
+    }
+    // `Get` sorts readers by expiry, so their buttons would change places with each renewal.
+    if lock.occupancy == Occupancy::Shared {
+        lock.leases.sort_by_key(|it| (Reverse(from_proto(it.holder.held_for)), &it.holder.lease));
     }
 
-    page.leaf("h2", &[], "Revoke this lock");
-    revoke_consequences(page, holder, lock);
-    match revoke_method {
-        // The form only stops renewals, which does not end a hold.
-        RevokeMethod::Form if holder.hold_left.is_none() => {
-            page.tag("form", &[("action", &"./revoke")], |form| {
-                form.void("input", &[("type", &"hidden"), ("name", &"name"), ("value", &name)]);
-                form.leaf("button", &[], "Revoke…");
-            })
+    let history = request.history(name).await;
+    let typical_hold = history.as_ref().ok().and_then(events::typical_hold_time);
+    let may_be_job = lock
+        .leases
+        .iter()
+        .all(|lease| lease.hold_left.is_some() || lease.holder.reason.starts_with(RUN_REASON));
+    let related = OptionFuture::from(may_be_job.then(|| related_locks(request, &lock))).await;
+    let marker = finished_period(name, &state);
+    let (class, sign) = if marker.is_some() { ("good-text", "done") } else { sign(&lock) };
+
+    Ok(html! {
+        h1 { (untrusted_text(&text::name(name))) span class={ "sign " (class) } { (sign) } }
+        @if let Some(marker) = marker {
+            (marker)
+            @for lease in &lock.leases { (revoke::offer(request, &lock, lease)) }
+        } @else {
+            (summary(&lock))
+            @for it in lock.leases.iter().chain(&lock.subtree) { (holder(request, &lock, it)) }
         }
-        _ => revoke_command(page, name, holder),
+        @if let Some(Err(failure)) = &slots {
+            (failed_lookup("whether this name has semaphore slots that are taken", failure))
+        }
+        @if let Some(nested) = lock.nested_locks() {
+            p {
+                (nested) ". A subtree lock has to wait for them. "
+                a href=(address("./locks", &[("prefix", &format!("{name}/"))])) { "List them" }
+            }
+        }
+        @if let Some(time) = typical_hold {
+            p.soft { "This lock is typically held for about " (format_duration(time)) "." }
+        }
+        (wait_queues::waiter_table(lock.queue, lock.waiters))
+        @match related {
+            Some(Ok(related)) => (related),
+            Some(Err(failure)) => (failed_lookup("job periods and similar names", &failure)),
+            None => {},
+        }
+        (events::render(&history))
+        h2 { "State " @if lock.occupancy == Occupancy::Slots { "of slot 0 " } "on each node" }
+        (votes(&state.votes))
+    })
+}
+
+/// Returns the CSS class and the word for the state of a lock.
+fn sign(lock: &LockDescription<'_>) -> (&'static str, &'static str) {
+    match lock.occupancy {
+        _ if lock.subtree.is_some() => ("fair-text", "blocked"),
+        Occupancy::Free => ("soft", "free"),
+        Occupancy::Exclusive if lock.leases[0].holder.revoked => ("fair-text", "revoked"),
+        Occupancy::Exclusive => ("good-text", "held"),
+        Occupancy::Shared => ("good-text", "shared"),
+        Occupancy::Slots => ("good-text", "semaphore"),
     }
 }
 
-/// Renders the confirmation page with the revoke form.
-pub(super) fn revoke(page: &mut HtmlBuilder, name: &str, lock: &GetResponse, csrf_token: &str) {
-    page.tag("h1", &[], |head| {
-        head.text("Revoke ");
-        untrusted_text(head, &text::name(name));
-    });
+fn summary(lock: &LockDescription<'_>) -> Markup {
+    let leases = lock.leases.len() as u64;
+    html! {
+        @if let Some(subtree) = &lock.subtree {
+            p { "A subtree lock on " (components::lock(&subtree.name)) " blocks this name." }
+        }
+        @match lock.occupancy {
+            Occupancy::Free if lock.subtree.is_none() => p { "This lock is not held." },
+            Occupancy::Shared => p { "Shared by " (count(leases, "reader")) "." },
+            Occupancy::Slots => p {
+                (count(leases, "slot")) " taken. The number of slots is not stored, because each "
+                "request states it."
+            },
+            Occupancy::Free | Occupancy::Exclusive => {},
+        }
+    }
+}
 
-    let Some(State::Held(holder)) = &lock.state else {
-        return page.leaf("p", &[], "This lock is no longer held.");
+/// Explains the marker of a job's period. Returns `None` for any other lock.
+fn finished_period(name: &str, state: &GetResponse) -> Option<Markup> {
+    let (job, period) = split_marker_name(name)?;
+    let marker = Marker::from_response(state).filter(|it| counts_as_released(&it.holder))?;
+    Some(html! {
+        p {
+            "The period " (period) " of the job " (components::lock(job)) " is done: "
+            (untrusted_text(&marker.summary())) "."
+        }
+        p { "This marker only records that result. It does not block the next period." }
+    })
+}
+
+/// Renders one lease, with the way to end it.
+fn holder(request: &PageRequest, lock: &LockDescription<'_>, lease: &Lease<'_>) -> Markup {
+    let is_blocker = lock.subtree.as_ref().is_some_and(|subtree| subtree.name == lease.name);
+    html! {
+        section.lease {
+            p {
+                @if is_blocker {
+                    (components::lock(&lease.name)) " and its subtree: held by "
+                } @else if lock.occupancy == Occupancy::Slots {
+                    "Slot " (lease.holder.slot) ": held by "
+                } @else {
+                    "Held by "
+                }
+                (owner(&lease.holder.owner)) " for another " (lease.time_left())
+                @if lease.hold_left.is_none() && !lease.holder.revoked { " unless renewed" }
+            }
+            ul.soft {
+                @for line in lease.terms().iter().chain(&lease.metadata()) {
+                    li { (capitalized(line)) }
+                }
+            }
+            // The key of a subtree has another lease ID than its name, which a revocation needs.
+            @if !is_blocker { (revoke::offer(request, lock, lease)) }
+        }
+    }
+}
+
+/// Renders the finished periods of the job `lock` and, if the lock is free, the other locks whose
+/// names start with its name.
+async fn related_locks(request: &PageRequest, lock: &LockDescription<'_>) -> Lookup<Markup> {
+    let name = lock.name;
+    let mut overview = request.overview(name).await?;
+    let periods = periods(request, name, &overview).await?;
+
+    let is_cut = overview.locks > overview.first.len() as u64;
+    let has_others = overview.unfinished || overview.locks > periods.len() as u64;
+    let lists_others = lock.occupancy == Occupancy::Free && has_others;
+    let waits = OptionFuture::from(lists_others.then(|| request.waits(name))).await;
+
+    Ok(html! {
+        @if !periods.is_empty() {
+            h2 { "Periods that are done" }
+            table { tbody {
+                @for (period, marker) in &periods {
+                    tr {
+                        td.when {
+                            a href=(address("./lock", &[("name", &format!("{name}@{period}"))])) {
+                                (period)
+                            }
+                        }
+                        td { (untrusted_text(&marker.summary())) }
+                    }
+                }
+            } }
+            p.soft {
+                (text_with_code("A marker blocks only its own period, so the next one is not \
+                    blocked unless it is listed. `redlockd job` checks whether a run is overdue."))
+            }
+        }
+        @if let Some(waits) = waits {
+            h2 { "Locks with this prefix" }
+            p.soft { (lock_count_summary(&overview)) }
+            (wait_queues::add_total_waiters(&mut overview.first, &waits))
+            @if !overview.first.is_empty() { (held_locks(&overview.first)) }
+            @if is_cut { p { a href=(address("./locks", &[("prefix", name)])) { "List all" } } }
+        }
+    })
+}
+
+/// Returns the latest periods of `job` that have a marker, newest first. `overview` has the locks
+/// whose names start with `job`.
+///
+/// The periods come from the markers' names, because the job's time zone is not stored.
+async fn periods(
+    request: &PageRequest,
+    job: &str,
+    overview: &OverviewResponse,
+) -> Lookup<Vec<(String, Marker)>> {
+    // Other names can fill the overview, which lists only the first locks.
+    let prefix = format!("{job}@");
+    let is_cut = overview.locks > overview.first.len() as u64;
+    let may_see = |prefix: &str| {
+        let rights = request.api.visibility(request.credentials.clone());
+        rights.is_none_or(|rights| rights.can_see_prefix(prefix))
     };
-    revoke_consequences(page, holder, lock);
+    let narrower = (is_cut && may_see(&prefix)).then(|| request.overview(&prefix));
+    let narrower = OptionFuture::from(narrower).await.transpose()?;
 
-    page.tag("form", &[("action", &"./revoke"), ("method", &"post"), ("class", &"act")], |form| {
-        for (field, value) in [("name", name), ("lease", &*holder.lease), ("slip", csrf_token)] {
-            form.void("input", &[("type", &"hidden"), ("name", &field), ("value", &value)]);
+    let mut lookups = Vec::new();
+    for lock in narrower.as_ref().unwrap_or(overview).first.iter().rev() {
+        if let Some((_, period)) = split_marker_name(&lock.name).filter(|(of, _)| *of == job)
+            && lookups.len() < MAX_PERIODS
+        {
+            lookups.push(async move {
+                let marker = Marker::from_response(&request.lock(&lock.name).await?);
+                Lookup::Ok(marker.map(|marker| (period.to_owned(), marker)))
+            });
         }
-
-        form.tag("label", &[], |label| {
-            label.text(
-                "Reason for revoking (sent to the holder and recorded in the proxy's log and audit \
-                 log)",
-            );
-            label.void(
-                "input",
-                &[("name", &"reason"), ("maxlength", &256), ("required", &""), ("autofocus", &"")],
-            );
-        });
-
-        form.tag("p", &[], |line| {
-            line.leaf("button", &[("class", &"grave")], "Revoke");
-            line.text(" ");
-            line.leaf("a", &[("href", &address("./lock", &[("name", name)]))], "Cancel");
-        });
-    });
-
-    page.tag("p", &[("class", &"soft")], |line| {
-        text_with_code(
-            line,
-            "If you know that the holder is dead, `redlockd revoke --now` frees the lock \
-             immediately.",
-        );
-    });
+    }
+    Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
 }
 
-fn votes(page: &mut HtmlBuilder, votes: &[NodeVote]) {
-    if votes.is_empty() {
-        return;
-    }
-
-    page.leaf("h2", &[], "State on each node");
-    page.tag("table", &[], |table| {
-        table_header(table, &["Node", "State", "#Time left"]);
-        table_body(table, votes, vote_row);
-    });
-}
-
-fn vote_row(row: &mut HtmlBuilder, vote: &NodeVote) {
-    row.leaf("td", &[], &vote.node);
-    row.tag("td", &[], |cell| match vote.state() {
-        NodeVoteState::Holder => cell.text("held"),
-        NodeVoteState::Free => cell.text("free"),
-        NodeVoteState::Other => {
-            cell.text("stores a different value for this lock, owned by ");
-            owner(cell, &vote.owner);
-            cell.leaf("small", &[], &vote.detail);
+fn votes(votes: &[NodeVote]) -> Markup {
+    html! {
+        table {
+            thead { tr { th { "Node" } th { "State" } th.number { "Time left" } } }
+            tbody { @for vote in votes {
+                tr {
+                    td { (vote.node) }
+                    td {
+                        @match vote.state() {
+                            NodeVoteState::Holder => "held",
+                            NodeVoteState::Free => "free",
+                            NodeVoteState::Other => {
+                                "stores a different value for this lock, owned by "
+                                (owner(&vote.owner))
+                            },
+                            NodeVoteState::Unknown | NodeVoteState::Unspecified => {
+                                span.bad-text { "unknown" }
+                            },
+                        }
+                        small { (vote.detail) }
+                    }
+                    td.number { (format_proto_duration(vote.time_left)) }
+                }
+            } }
         }
-        NodeVoteState::Unknown | NodeVoteState::Unspecified => {
-            cell.leaf("span", &[("class", &"bad-text")], "unknown");
-            cell.leaf("small", &[], &vote.detail);
-        }
-    });
-    number_cell(row, format_proto_duration(vote.time_left));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::proto::{Free, proto_duration};
-
-    const NAME: &str = "<i>a</i>/1";
-
-    fn held() -> GetResponse {
-        let holder = Holder {
-            owner: "<b>me</b>".to_owned(),
-            lease: "0123456789abcdef".to_owned(),
-            time_left: Some(proto_duration(Duration::from_secs(7))),
-            ..Holder::default()
-        };
-        GetResponse { state: Some(State::Held(holder)), total_waiters: 3, ..GetResponse::default() }
-    }
-
-    fn page(lock: &GetResponse, revoke_method: RevokeMethod) -> String {
-        let mut page = HtmlBuilder::default();
-        render(&mut page, NAME, lock, &HistoryResponse::default(), revoke_method, None);
-        let page = page.finish();
-        assert!(!page.contains("<i>") && !page.contains("<b>"), "{page}");
-        page
-    }
-
-    #[test]
-    fn revoke_section_explains_the_consequences() {
-        let (form, revoke_command, none) = (
-            page(&held(), RevokeMethod::Form),
-            page(&held(), RevokeMethod::Command),
-            page(&held(), RevokeMethod::None),
-        );
-        for page in [&form, &revoke_command] {
-            assert!(
-                page.contains("may keep working for up to 7s")
-                    && page.contains("The first of 3 waiting clients"),
-                "{page}"
-            );
-        }
-        assert!(form.contains("action=\"./revoke\"") && !form.contains("redlockd revoke"));
-        assert!(
-            revoke_command.contains("redlockd revoke --lease 0123456789abcdef --reason")
-                && !revoke_command.contains("<form")
-        );
-        assert!(!none.contains("Revoke this lock") && none.contains("Held by"));
-    }
-
-    #[test]
-    fn a_hold_gets_the_command_that_ends_it() {
-        let mut lock = held();
-        let Some(State::Held(holder)) = &mut lock.state else { unreachable!() };
-        holder.hold_left = holder.time_left;
-        let page = page(&lock, RevokeMethod::Form);
-        assert!(
-            page.contains("unavailable for another 7s")
-                && page.contains("redlockd revoke --now --lease"),
-            "{page}"
-        );
-        assert!(!page.contains("<form") && !page.contains("may keep working"), "{page}");
-        let Some(State::Held(holder)) = &mut lock.state else { unreachable!() };
-        (holder.released, holder.identity) = (true, "oncall".into());
-        let page = self::page(&lock, RevokeMethod::Form);
-        assert!(
-            page.contains("redlockd unhold --reason") && page.contains("<dd>oncall</dd>"),
-            "{page}"
-        );
-    }
-
-    #[test]
-    fn free_lock_has_no_revoke_section() {
-        let free = GetResponse { state: Some(State::Free(Free {})), ..GetResponse::default() };
-        let page = page(&free, RevokeMethod::Form);
-        assert!(
-            page.contains("This lock is not held.")
-                && !page.contains("Revoke this lock")
-                && !page.contains("<table"),
-            "{page}"
-        );
-    }
-
-    #[test]
-    fn revoke_form_has_exactly_four_fields() {
-        let mut markup = HtmlBuilder::default();
-        revoke(&mut markup, NAME, &held(), "slip");
-        let page = markup.finish();
-        let fields = page.matches("<input").count();
-        assert!(
-            fields == 4
-                && page.contains("method=\"post\"")
-                && page.contains("value=\"0123456789abcdef\""),
-            "{page}"
-        );
     }
 }

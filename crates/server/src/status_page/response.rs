@@ -42,6 +42,16 @@ pub(super) fn html(status: StatusCode, page: String) -> Response {
     with_security_headers(status, "text/html; charset=utf-8", page)
 }
 
+/// Builds a 303 redirect to `address`.
+pub(super) fn redirect(address: &str) -> Response {
+    let mut response = html(StatusCode::SEE_OTHER, String::new());
+    // The URL is percent-encoded ASCII, so it is always a valid header value.
+    if let Ok(address) = HeaderValue::from_str(address) {
+        response.headers_mut().insert(header::LOCATION, address);
+    }
+    response
+}
+
 /// Builds a JSON response.
 pub(super) fn json(status: StatusCode, value: &Value) -> Response {
     with_security_headers(status, "application/json", format!("{value}\n"))

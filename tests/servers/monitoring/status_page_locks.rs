@@ -1,0 +1,309 @@
+//! Tests that the status page agrees with the commands about every lock type, and that it revokes
+//! only the chosen lease.
+
+use std::collections::BTreeSet;
+
+use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest};
+use serde_json::Value;
+
+use super::status_page::{basic_auth, get_page, http_request, page_url, wait_for_page};
+use crate::api::access::permissions::AccessFixture;
+use crate::support::*;
+
+fn lease(name: &str, owner: &str) -> AcquireRequest {
+    let reason = format!("work of {owner}");
+    AcquireRequest { owner: owner.to_owned(), reason, ttl: seconds(240), ..request_for(name) }
+}
+
+fn reader(name: &str, owner: &str) -> AcquireRequest {
+    AcquireRequest { mode: LockMode::Shared.into(), ..lease(name, owner) }
+}
+
+fn two_names(name: &str, other: &str, owner: &str) -> AcquireRequest {
+    let more_names = vec![other.to_owned()];
+    AcquireRequest { more_names, mode: LockMode::All.into(), ..lease(name, owner) }
+}
+
+fn long_hold(name: &str, owner: &str) -> AcquireRequest {
+    AcquireRequest { hold_for: seconds(7_200), mode: LockMode::Hold.into(), ..lease(name, owner) }
+}
+
+/// Returns the text of a page from its headline to its events, without tags.
+fn lock_section(page: &str) -> String {
+    let (_, main) = page.split_once("<h1>").unwrap();
+    let (section, _) = main.split_once("Recent events").unwrap_or_else(|| panic!("{page}"));
+    let texts = section.split('<').map(|part| part.split_once('>').map_or(part, |(_, text)| text));
+    texts.collect::<String>().replace("&quot;", "\"")
+}
+
+/// Returns the words of `text` in lower case, except those that change with time.
+fn stable_words(text: &str) -> String {
+    let is_time = |word: &str| word.starts_with(|first: char| first.is_ascii_digit());
+    let text = text.to_lowercase();
+    Vec::from_iter(text.split_whitespace().filter(|word| !is_time(word))).join(" ")
+}
+
+/// Returns every lease ID in `text`.
+fn lease_ids(text: &str) -> BTreeSet<&str> {
+    let ids = text.split("ease ").skip(1).filter_map(|rest| rest.get(..16));
+    ids.filter(|id| id.bytes().all(|digit| digit.is_ascii_hexdigit())).collect()
+}
+
+/// Checks that the page of `name` has the word `sign`, the same leases as `get` with `flags`, and
+/// every detail and waiter that `get` prints. Returns the page's text.
+async fn assert_agrees_with_get(proxy: &Proxy, name: &str, flags: &[&str], sign: &str) -> String {
+    let output = run(proxy, &[&["get", name], flags].concat()).stdout;
+    let page = get_page(proxy, &page_url("/lock", name)).await.body;
+    assert_contains(&page, &[&format!("\">{sign}</span></h1>")]);
+
+    let text = lock_section(&page.replace("</li>", " ").replace("</p>", " "));
+    assert_eq!(lease_ids(&text), lease_ids(&output), "{name}: {text}");
+
+    let details =
+        ["hold:", "held for", "reason:", "revoked:", "released:", "not released", "1 lock"];
+    for line in output.lines().map(str::trim) {
+        if details.iter().any(|start| line.starts_with(start)) {
+            assert_contains(&stable_words(&text), &[&stable_words(line)]);
+        }
+        if let Some(waiter) = line.strip_prefix("waits: ") {
+            assert_contains(&text, &["Wait queue", waiter.split(' ').next().unwrap()]);
+        }
+    }
+    text
+}
+
+#[tokio::test]
+async fn the_page_agrees_with_get_about_every_lock_type() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+
+    let subtree = |name, owner| AcquireRequest {
+        subtree: true,
+        mode: LockMode::All.into(),
+        ..lease(name, owner)
+    };
+    for request in [
+        lease("exclusive", "ann"),
+        lease("revoked", "ann"),
+        reader("shared", "ann"),
+        reader("shared", "bob"),
+        two_names("one", "other", "ann"),
+        subtree("//warehouse/eu", "ann"),
+        lease("//shop/7", "ann"),
+        long_hold("running", "ann"),
+        // Slot 0 of this semaphore is free.
+        lease("pool#1", "ann"),
+        lease("pool#2", "bob"),
+        AcquireRequest { slots: 2, ..lease("full", "ann") },
+        AcquireRequest { slots: 2, ..lease("full", "bob") },
+    ] {
+        granted(&mut client, request).await;
+    }
+    for name in ["spaced", "spaced-pool#1"] {
+        let lock_id = granted(&mut client, lease(name, "ann")).await.lock_id;
+        client.release(ReleaseRequest { lock_id, keep_for: seconds(200) }).await.unwrap();
+    }
+    assert_eq!(run(proxy, &["hold", "frozen", "--for", "4h", "--reason", "freeze"]).code, 0);
+    assert_eq!(run(proxy, &["revoke", "revoked", "--reason", "stuck"]).code, 0);
+
+    let slots = ["--slots", "3"];
+    let cases: [(&str, &[&str], &str, &[&str]); 14] = [
+        ("unused", &[], "free", &["This lock is not held."]),
+        ("exclusive", &[], "held", &["Held by ann", "Reason: work of ann"]),
+        ("revoked", &[], "revoked", &["cannot be renewed"]),
+        ("shared", &[], "shared", &["2 readers", "work of ann", "work of bob", "Held for"]),
+        ("other", &[], "held", &["Held by ann"]),
+        ("//warehouse/eu/7", &[], "blocked", &["//warehouse/eu and its subtree: held by ann"]),
+        ("//warehouse/eu", &[], "held", &["Held by ann"]),
+        ("//shop", &[], "free", &["1 lock is held on a name nested"]),
+        ("running", &[], "held", &["Not released", "redlockd revoke --lease"]),
+        ("spaced", &[], "held", &["redlockd unhold"]),
+        ("frozen", &[], "held", &["Hold: unavailable until", "redlockd unhold"]),
+        ("pool", &slots, "semaphore", &["Slot 1: held by ann", "Slot 2: held by bob", "'pool#2'"]),
+        ("full", &slots, "semaphore", &["2 slots taken", "Slot 0", "Slot 1"]),
+        ("spaced-pool", &slots, "semaphore", &["Released: ", "redlockd unhold"]),
+    ];
+    for (name, flags, sign, expected) in cases {
+        assert_contains(&assert_agrees_with_get(proxy, name, flags, sign).await, expected);
+    }
+
+    let mut waiters = tokio::task::JoinSet::new();
+    for (name, flags, sign, _) in cases {
+        let request = match name {
+            "unused" | "//shop" | "pool" | "spaced-pool" => continue,
+            "full" => AcquireRequest { slots: 2, ..lease(name, "waiter") },
+            _ => lease(name, "waiter"),
+        };
+        let mut client = client.clone();
+        waiters.spawn(async move {
+            client.acquire(AcquireRequest { wait: seconds(200), ..request }).await
+        });
+
+        // This request waits in the queue of the subtree that blocks it.
+        let queue = name.strip_suffix("/7").unwrap_or(name);
+        wait_for_page(proxy, &page_url("/lock", queue), "Wait queue").await;
+        assert_agrees_with_get(proxy, name, flags, sign).await;
+    }
+}
+
+#[tokio::test]
+async fn the_page_agrees_with_job_about_a_finished_period() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    let period = ["--once-per", "month", "--time-zone", "Pacific/Kiritimati"];
+    let mut job = redlockd();
+    job.args(["run", "--server", &proxy.url()]).args(period).args(["report", "--", "true"]);
+    assert!(job.status().unwrap().success());
+
+    let output = run(proxy, &[&["job", "report"], &period[..]].concat()).stdout;
+    let output = Vec::from_iter(output.split_whitespace());
+    let at = output.windows(2).position(|words| words == ["succeeded", "at"]).unwrap();
+    let (label, result) = (output[at - 1], output[at..at + 5].join(" "));
+
+    let page = wait_for_page(proxy, "/lock?name=report", "Periods that are done").await.body;
+    assert_contains(&lock_section(&page), &[label, &result, "the next one is not blocked"]);
+
+    let marker = lock_section(&get_page(proxy, &format!("/lock?name=report@{label}")).await.body);
+    assert_contains(&marker, &[&result, "does not block the next period", "repeats the job"]);
+    assert!(!marker.contains("for another") && !marker.contains("until"), "{marker}");
+    assert!(!wait_for_page(proxy, "/", "period done").await.body.contains("hold until"));
+}
+
+#[tokio::test]
+async fn a_revocation_ends_only_the_chosen_lease() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("oncall", "see = [\"*\"]\nforce = [\"*\"]\n[anybody]\nlock = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+
+    let oncall = basic_auth("oncall");
+    let open = async |path: &str| http_request(&proxy, "GET", path, &oncall, &[]).await;
+    let submit = async |name: &str, lease: &str, token: &str, reason: &str| {
+        let fields = [("name", name), ("lease", lease), ("slip", token), ("reason", reason)];
+        http_request(&proxy, "POST", "/revoke", &oncall, &fields).await
+    };
+    let only_form = async |name: &str| {
+        let lease = open(&page_url("/lock", name)).await.hidden("lease");
+        open(&format!("/revoke?name={name}&lease={lease}")).await
+    };
+
+    // The stuck reader's lease does not expire last.
+    let stuck = AcquireRequest { ttl: seconds(120), ..reader("cfg", "stuck") };
+    let stuck = granted(&mut client, stuck).await.lock_id;
+    let healthy = granted(&mut client, reader("cfg", "healthy")).await.lock_id;
+    let holders = get(&mut client, "cfg").await.holders;
+    let [other, chosen] = [&*holders[0].lease, &*holders[1].lease];
+    let buttons = [chosen, other].map(|id| format!("<button name=\"lease\" value=\"{id}\">"));
+    assert_contains(&open("/lock?name=cfg").await.body, &[&buttons[0], &buttons[1]]);
+
+    let form = open(&format!("/revoke?name=cfg&lease={chosen}")).await;
+    assert_contains(&form.body, &["work of stuck", "The other holders keep their leases."]);
+    assert_eq!(open("/revoke?name=cfg").await.status, 400);
+    for lease in [other, ""] {
+        assert_eq!(submit("cfg", lease, &form.hidden("slip"), "why").await.status, 403);
+    }
+
+    let too_long = "ü".repeat(200);
+    let form = submit("cfg", chosen, &form.hidden("slip"), &too_long).await;
+    assert_eq!((form.status, form.hidden("reason")), (400, too_long));
+
+    let token = form.hidden("slip");
+    let click = || submit("cfg", chosen, &token, "why");
+    for result in <[_; 2]>::from(tokio::join!(click(), click())) {
+        assert_contains(&result.body, &["Revoked the lease of", "<bdi>stuck</bdi>"]);
+        assert!(!result.body.contains("action=\"./revoke\""), "{}", result.body);
+    }
+    assert_eq!(proxy.log().matches("a lock was revoked").count(), 1);
+    assert!(is_held(&mut client, &healthy).await && !is_held(&mut client, &stuck).await);
+
+    // The lock changes its holder while the form is open.
+    let first = granted(&mut client, lease("job", "first")).await.lock_id;
+    let form = only_form("job").await;
+    release(&mut client, &first).await;
+    let next = granted(&mut client, lease("job", "next")).await.lock_id;
+    assert_eq!(submit("job", &form.hidden("lease"), &form.hidden("slip"), "why").await.status, 409);
+    assert!(is_held(&mut client, &next).await);
+
+    granted(&mut client, two_names("shelf", "stock", "next")).await;
+    let form = only_form("shelf").await.body;
+    assert_contains(&form, &["granted 1 other name", "./lock?name=stock"]);
+    assert!(!only_form("job").await.body.contains("was granted"));
+
+    granted(&mut client, long_hold("backup", "running")).await;
+    let form = only_form("backup").await;
+    assert_eq!(
+        submit("backup", &form.hidden("lease"), &form.hidden("slip"), "why").await.status,
+        200
+    );
+    assert_contains(&open("/lock?name=backup").await.body, &["redlockd revoke --now --lease"]);
+}
+
+#[tokio::test]
+async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+    for number in 0..330 {
+        let owner = ["ann@web-1:1000", "ann@web-1:1001", "bob@web-1:1000"][number % 3];
+        granted(&mut client, lease(&format!("orders/{number}"), owner)).await;
+    }
+
+    let name = |lock: &Value| lock["name"].as_str().unwrap().to_owned();
+    let listed = |owner: &str| {
+        let output = run(proxy, &["list", "--owner", owner, "-o", "json"]).stdout;
+        Vec::from_iter(output.lines().map(|line| name(&serde_json::from_str(line).unwrap())))
+    };
+    let mut both_processes = [listed("ann@web-1:1000"), listed("ann@web-1:1001")].concat();
+    both_processes.sort();
+
+    for (owner, expected) in
+        [("ann@web-1:1000", listed("ann@web-1:1000")), ("ann@web-1", both_processes)]
+    {
+        let count = format!(">{} locks", expected.len());
+        wait_for_page(proxy, &format!("/locks?owner={owner}"), &format!("{count}.")).await;
+
+        let (mut names, mut token) = (Vec::new(), String::new());
+        while names.is_empty() || !token.is_empty() {
+            let path = format!("/locks.json?owner={owner}&page_token={token}");
+            let page = get_page(proxy, &path).await.json();
+            names.extend(page["first"].as_array().unwrap().iter().map(name));
+            token = page["next_page_token"].as_str().unwrap().to_owned();
+        }
+        assert_eq!(names, expected, "{owner}");
+    }
+
+    let page = wait_for_page(proxy, "/locks?prefix=orders&host=web-1", "Next page").await;
+    assert_contains(&page.body, &["redlockd list --host=web-1 -- orders"]);
+
+    let invalid = get_page(proxy, "/locks?prefix=orders&host=ann@web-1").await;
+    assert_eq!((invalid.status, &*invalid.hidden("host")), (400, "ann@web-1"));
+    let pasted = get_page(proxy, "/lock?name=orders/7+").await.body;
+    assert_contains(&pasted, &["Did you mean <a href=\"./lock?name=orders%2F7\">"]);
+}
+
+#[tokio::test]
+async fn a_failed_lookup_is_not_shown_as_an_empty_result() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("oncall", "see = [\"*\"]\noperate = true\nrate = 2")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+
+    let open = async |path: &str, text: &str| {
+        until(text, async || {
+            // A request that follows at once would not even be authenticated.
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            let page = http_request(&proxy, "GET", path, &basic_auth("oncall"), &[]).await;
+            page.body.contains(text).then_some(page)
+        })
+        .await
+    };
+    let page = open("/", "Cannot look up the wait queues").await.body;
+    assert!(!page.contains("No clients are waiting"), "{page}");
+    let page = open("/lock?name=a", "Cannot look up the events").await.body;
+    assert!(!page.contains("No events"), "{page}");
+
+    let json = open("/index.json", "failed_lookups").await.json();
+    assert!(json["waits"].is_null() && json["failed_lookups"]["waits"].is_string(), "{json}");
+}
