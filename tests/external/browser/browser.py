@@ -34,9 +34,9 @@ class Browser:
 
         flags = [
             "--headless=new",
-            "--no-sandbox",
             "--remote-debugging-pipe",
             "--disable-gpu",
+            "--disable-quic",
             "--no-first-run",
             "--disable-background-networking",
             "--disable-component-update",
@@ -47,6 +47,9 @@ class Browser:
             f"--user-data-dir={sandbox.directory}/profile",
             "about:blank",
         ]
+        if os.geteuid() == 0:
+            flags.append("--no-sandbox")
+
         # Chromium reads commands from file descriptor 3 and writes responses to 4.
         begin = f'exec "$@" 3<&{to_browser} 4>&{from_browser}'
         command = ["bash", "-c", begin, "bash", program, *flags]
@@ -131,6 +134,19 @@ class Browser:
         """Fires the page's pending timers whose delay is exactly `ms`."""
         self.run(f"later.splice(0).forEach(([act, ms]) => ms === {ms} ? act() : later.push([act, ms]))")
 
+    def text(self) -> str:
+        """Returns the visible text of the page."""
+        return str(self.run("document.body.innerText"))
+
+    def type_into(self, selector: str, text: str) -> None:
+        """Focuses a field and types `text`."""
+        self.run(f"document.querySelector({selector!r}).focus()")
+        self.ask("Input.insertText", text=text)
+
+    def click(self, selector: str) -> None:
+        """Clicks an element that navigates, and waits for the new page."""
+        self.loads(lambda: self.run(f"document.querySelector({selector!r}).click()"))
+
     def complaints(self) -> list[str]:
         """Returns the browser's log entries and uncaught exceptions for the latest page."""
         logged = [event["params"]["entry"]["text"] for event in self.events if event.get("method") == "Log.entryAdded"]
@@ -147,6 +163,10 @@ class Browser:
         """Saves a screenshot of the whole page."""
         shot = self.ask("Page.captureScreenshot", captureBeyondViewport=True)
         file.write_bytes(base64.b64decode(shot["data"]))
+
+    def trust_any_certificate(self) -> None:
+        """Accepts the self-signed certificate of a test's server."""
+        self.ask("Security.setIgnoreCertificateErrors", ignore=True)
 
     def log_in(self, password: str) -> None:
         """Answers all later authentication challenges with `password`."""
