@@ -147,6 +147,27 @@ async fn unpublished_release_is_found_by_polling() {
     assert!(unpublished >= 3.0, "an operator can see why: {unpublished}");
 }
 
+#[tokio::test]
+async fn a_refused_subscription_is_logged_once() {
+    let pair = ProxyPair::on(Deployment::nodes(1)).await;
+    pair.deny("subscribe");
+
+    let held = pair.acquire().await;
+    let waiter = pair.start_waiter().await;
+    until("four refused subscriptions", || async {
+        let log = pair.cluster.nodes[0].cli(&["ACL", "LOG"]);
+        let count = log.split_whitespace().skip_while(|word| *word != "count").nth(1)?;
+        (count.parse::<u32>().unwrap() >= 4).then_some(())
+    })
+    .await;
+    pair.release(&held).await;
+    waiter.await.unwrap();
+
+    let warning = "cannot subscribe to lock events";
+    pair.waiter_proxy.wait_for_log(warning).await;
+    assert_eq!(pair.waiter_proxy.log().matches(warning).count(), 1);
+}
+
 /// Kills the pub/sub connections and checks that the proxy reopens them.
 #[tokio::test]
 async fn broken_subscriptions_are_reopened() {
