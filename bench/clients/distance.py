@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
-import json
 import random
 import statistics
 import tempfile
 import time
-from collections.abc import AsyncIterator
 
-from drivers import DRIVER_TIMEOUT, build_driver
+from drivers import DRIVER_TIMEOUT, build_driver, start_driver
 from results import Result
-from servers import BenchmarkError, clean_environment, find_proxy, start_redis, start_relay, start_servers
+from servers import BenchmarkError, find_proxy, start_redis, start_relay, start_servers
 
 # All times are in seconds.
-ROUND_TRIP, JOB_TIME, TTL = 0.2, 1.0, 10
+ROUND_TRIP, JOB_TIME = 0.2, 1.0
 WARM_UP, WINDOW, WINDOWS = 6.0, 5.0, 3
 DEFAULT_WORKERS = 800
 # Leases that must stay valid throughout a run, which outlasts their TTL.
@@ -33,68 +30,6 @@ DEFAULT_DISTANCE_ROWS = ["distant-go", "distant-python", "groups-node", "groups-
 DISTANCE_ROWS = [*DEFAULT_DISTANCE_ROWS, "distant-node", "distant-rust"]
 
 
-class AsyncDriver:
-    """A conformance driver with any number of commands in flight."""
-
-    def __init__(self, commands: asyncio.StreamWriter) -> None:
-        #: The events that report a failed call or a lost lease.
-        self.failures: list[str] = []
-        self._commands = commands
-        self._unsent: list[bytes] = []
-        self._numbers = itertools.count(1)
-        self._pending: dict[int, asyncio.Future[str]] = {}
-
-    async def lock(self, prefix: str) -> int | None:
-        """Acquires a new name. Returns the number of its lease, or `None` after a failure."""
-        number = next(self._numbers)
-        event = await self._call(number, do="lock", name=f"{prefix}{number}", ttl=TTL * 1000, wait=0)
-        return number if event == "held" else None
-
-    async def release(self, number: int | None) -> bool:
-        """Releases the result of `lock`. Returns whether the lease was held until then."""
-        return number is not None and await self._call(number, do="release") == "released"
-
-    async def read_events(self, events: asyncio.StreamReader) -> None:
-        """Passes each event to its command, until the driver exits."""
-        async for line in events:
-            event = json.loads(line)
-            if event["is"] not in ("held", "released"):
-                self.failures.append(line.decode().strip())
-            if (result := self._pending.pop(event["id"], None)) and not result.done():
-                result.set_result(event["is"])
-
-    def _call(self, number: int, **command: object) -> asyncio.Future[str]:
-        loop = asyncio.get_running_loop()
-        # One write carries the commands of one moment, so that the client can batch them.
-        if not self._unsent:
-            loop.call_soon(self._flush)
-        self._unsent.append(json.dumps({**command, "id": number}).encode() + b"\n")
-        self._pending[number] = loop.create_future()
-        return self._pending[number]
-
-    def _flush(self) -> None:
-        self._commands.write(b"".join(self._unsent))
-        self._unsent.clear()
-
-
-@contextlib.asynccontextmanager
-async def _start_driver(command: list[str], proxy: str) -> AsyncIterator[AsyncDriver]:
-    pipe, environment = asyncio.subprocess.PIPE, {**clean_environment(), "REDLOCKD_SERVER": proxy}
-    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, env=environment)
-    assert process.stdin and process.stdout
-    driver = AsyncDriver(process.stdin)
-    reading = asyncio.create_task(driver.read_events(process.stdout))
-    try:
-        yield driver
-    finally:
-        failures = list(driver.failures)
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await asyncio.gather(reading, process.wait(), return_exceptions=True)
-    if failures:
-        raise BenchmarkError(f"{len(failures)} calls failed or lost their lease, such as {failures[0]}")
-
-
 async def _count_jobs(command: list[str], proxy: str, workers: int) -> list[float]:
     """Returns the jobs per second of each window."""
     finished = 0
@@ -108,7 +43,7 @@ async def _count_jobs(command: list[str], proxy: str, workers: int) -> list[floa
             if await driver.release(lease):
                 finished += 1
 
-    async with _start_driver(command, proxy) as driver:
+    async with start_driver(command, proxy) as driver:
         held = await asyncio.gather(*(driver.lock("bench/") for _ in range(HELD_LEASES)))
         tasks = [asyncio.create_task(work()) for _ in range(workers)]
         await asyncio.sleep(WARM_UP)
@@ -142,7 +77,7 @@ async def _time_local_locks(command: list[str], proxy: str) -> list[tuple[float,
         pairs = [(await burst(MIXED_BURST), await burst(LOCAL_BURST)) for _ in range(BURSTS_PER_WINDOW)]
         return statistics.median(beside for beside, _ in pairs), statistics.median(alone for _, alone in pairs)
 
-    async with _start_driver(command, proxy) as driver:
+    async with start_driver(command, proxy) as driver:
         return [await window() for _ in range(LATENCY_WINDOWS)]
 
 

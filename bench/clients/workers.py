@@ -44,14 +44,20 @@ def _run(*command: str | Path, **variables: str) -> None:
 
 
 @functools.cache
-def _build_python() -> list[str]:
+def install_python() -> str:
+    """Installs the Python packages once, and returns the interpreter that has them."""
     venv, requirements = BUILD / "python", SOURCES / "python/requirements.txt"
     installed = venv / "installed"
     if not installed.exists() or installed.read_text() != requirements.read_text():
         _run(sys.executable, "-m", "venv", "--clear", venv)
         _run(venv / "bin/pip", "install", "--quiet", "--disable-pip-version-check", "-r", requirements)
         shutil.copy(requirements, installed)
-    return ["env", f"PYTHONPATH={ROOT}/clients/python", f"{venv}/bin/python", f"{SOURCES}/python/worker.py"]
+    return f"{venv}/bin/python"
+
+
+@functools.cache
+def _build_python() -> list[str]:
+    return ["env", f"PYTHONPATH={ROOT}/clients/python", install_python(), f"{SOURCES}/python/worker.py"]
 
 
 @functools.cache
