@@ -40,6 +40,12 @@ pub struct BenchResults {
     /// The work and the faults of each shard. Empty unless the run used a Redis Cluster.
     #[serde(default)]
     pub shards: Vec<ShardResult>,
+    /// The periods in which a target was unavailable.
+    #[serde(default)]
+    pub outages: Vec<Outage>,
+    /// One sentence for each requirement that the run has missed.
+    #[serde(default)]
+    pub problems: Vec<String>,
     /// The counts of safety checks and of the violations that they found.
     pub checks: SafetyChecks,
 }
@@ -234,6 +240,9 @@ pub struct ClosedLoopResult {
     /// The resident memory of the largest proxy after the last window, in KiB.
     pub proxy_rss_kib: Option<u64>,
     pub fairness: Option<ClientFairness>,
+    /// The number of acquires, renewals and releases, including failed ones.
+    #[serde(default)]
+    pub requests: u64,
     /// The number of acquires that found the lock held. They are neither cycles nor errors.
     #[serde(default)]
     pub contended: u64,
@@ -323,6 +332,13 @@ pub struct ErrorCount {
     pub example: String,
 }
 
+impl ErrorCount {
+    /// Returns the number of failed operations in all categories.
+    pub fn total(errors: &[Self]) -> u64 {
+        errors.iter().map(|error| error.count).sum()
+    }
+}
+
 /// The results of an open-loop test, in which cycles start at scheduled times whether or not
 /// earlier ones have finished.
 ///
@@ -358,6 +374,12 @@ pub struct RateStepResult {
     pub cpu_us_per_pair: Option<f64>,
     /// The reason why the target did not sustain this rate, or `None` if it did.
     pub saturated: Option<String>,
+    /// Whether the window had an outage or a failover, which can explain `saturated`.
+    #[serde(default)]
+    pub disrupted: bool,
+    /// The number of acquires, renewals and releases, including failed ones.
+    #[serde(default)]
+    pub requests: u64,
     /// The number of acquires that found the lock held. They are neither cycles nor errors.
     #[serde(default)]
     pub contended: u64,
@@ -430,7 +452,22 @@ pub struct ShardResult {
     pub faults: Vec<ShardFault>,
 }
 
-/// One fault that was injected into a shard. Times are in seconds since the start of the run.
+/// A period in which the acquires of a target failed as unavailable. Times are in seconds since the
+/// start of the run.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Outage {
+    pub target: String,
+    pub began_s: f64,
+    /// The time of the first response after the outage, or else of the last failure.
+    pub ended_s: f64,
+    /// Whether the target responded again before its window ended.
+    pub recovered: bool,
+    pub failed_acquires: u64,
+    /// The full message of the first failure.
+    pub cause: String,
+}
+
+/// One injected or observed fault of a shard. Times are in seconds since the start of the run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ShardFault {
     pub kind: FaultKind,
@@ -439,8 +476,8 @@ pub struct ShardFault {
     /// The target that was under load.
     pub target: String,
     pub began_s: f64,
-    /// The time at which the cluster was stable and the proxies had all nodes up, or `None` if
-    /// that did not happen.
+    /// The time at which the shard had a primary again, or `None` if that did not happen. After an
+    /// injected fault, the proxies must also have all nodes up.
     pub recovered_s: Option<f64>,
 }
 
@@ -457,7 +494,7 @@ pub enum FaultKind {
     Slow,
     /// A replica of a Redis Cluster is promoted with `CLUSTER FAILOVER`.
     Failover,
-    /// A primary of a Redis Cluster is killed with SIGKILL, and restarted after the takeover.
+    /// A primary of a Redis Cluster is killed, or stops responding.
     KillPrimary,
     /// A lock slot of a Redis Cluster is moved to another shard.
     Reshard,
@@ -480,6 +517,9 @@ pub struct FaultPhaseResult {
     pub latency: LatencySummary,
     pub acquire: LatencySummary,
     pub proxy_rss_kib: Option<u64>,
+    /// The number of acquires, renewals and releases, including failed ones.
+    #[serde(default)]
+    pub requests: u64,
     /// The number of acquires that found the lock held. They are neither cycles nor errors.
     #[serde(default)]
     pub contended: u64,

@@ -100,7 +100,10 @@ pub fn finish(
     json: Option<&Path>,
     requirements: Requirements,
 ) -> Result<Vec<String>, EarlyExit> {
-    let results = bench.finish(ended.as_ref().err().map(ToString::to_string));
+    let mut results = bench.finish(ended.as_ref().err().map(ToString::to_string));
+    if ended.is_ok() {
+        results.problems = requirements.problems(&results);
+    }
 
     // Do not overwrite an earlier results file with an empty one.
     if ended.is_ok() || results.has_measurements() || results.checks.violation_count() > 0 {
@@ -113,7 +116,7 @@ pub fn finish(
             printed?;
         }
     }
-    ended.map(|()| requirements.problems(&results))
+    ended.map(|()| results.problems)
 }
 
 /// Checks that the results file is writable, so that a bad path fails before the benchmark runs.

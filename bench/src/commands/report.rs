@@ -38,7 +38,7 @@ impl ReportArgs {
                  select another file with --in"
             )
         })?;
-        let page = html::page(&parse(&text).map_err(|error| format!("{input}: {error}"))?);
+        let page = html::page(&parse(&text).map_err(|error| format!("{input}: {error}"))?)?;
 
         let out = self.out.display();
         if let Some(folder) = self.out.parent() {

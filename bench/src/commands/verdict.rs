@@ -13,6 +13,8 @@ use crate::results::{
 pub struct Requirements {
     /// Whether every request must succeed until a fault is injected.
     pub strict: bool,
+    /// The highest percentage of failed requests in a measurement, or `None` for no limit.
+    pub max_failed_percent: Option<f64>,
     /// The limit for the p99 acquire latency, or `None` if latency cannot fail the run.
     pub p99: Option<Duration>,
     /// Whether the run exceeds the saturation rate on purpose.
@@ -34,6 +36,11 @@ impl Requirements {
                 problems.push(no_cycle(&place));
             }
             problems.extend(self.failed_requests(&place, &row.errors));
+            problems.extend(self.failed_share(
+                &place,
+                ErrorCount::total(&row.errors),
+                row.requests,
+            ));
             problems.extend(self.missed_p99(&place, &row.acquire));
         }
         for open in &results.open_loop {
@@ -56,6 +63,11 @@ impl Requirements {
         for step in open.steps.iter().filter(|step| !self.is_intended_overload(step)) {
             let place = labels::step(open, step);
             problems.extend(self.failed_requests(&place, &step.errors));
+            problems.extend(self.failed_share(
+                &place,
+                ErrorCount::total(&step.errors),
+                step.requests,
+            ));
             problems.extend(self.missed_p99(&place, &step.acquire));
         }
     }
@@ -73,13 +85,28 @@ impl Requirements {
         }
         problems.extend(self.failed_requests(&before, &fault.before.errors));
 
+        let (mut failed, mut requests) = (0, 0);
         for (when, phase) in labels::phases(fault) {
+            failed += ErrorCount::total(&phase.errors);
+            requests += phase.requests;
             problems.extend(self.missed_p99(&labels::phase(fault, when), &phase.acquire));
         }
+        problems.extend(self.failed_share(&labels::phase(fault, "all phases"), failed, requests));
+    }
+
+    fn failed_share(self, place: &str, failed: u64, requests: u64) -> Option<String> {
+        let limit = self.max_failed_percent?;
+        let percent = 100.0 * failed as f64 / requests as f64;
+        (percent > limit).then(|| {
+            let percent = number(percent);
+            format!(
+                "{place}: {percent}% of the requests failed, which exceeds --max-failed {limit}%"
+            )
+        })
     }
 
     fn failed_requests(self, place: &str, errors: &[ErrorCount]) -> Option<String> {
-        let failed = errors.iter().map(|error| error.count).sum();
+        let failed = ErrorCount::total(errors);
         if !self.strict || failed == 0 {
             return None;
         }
@@ -112,7 +139,8 @@ mod tests {
     use super::*;
     use crate::results::ClosedLoopResult;
 
-    const LENIENT: Requirements = Requirements { strict: false, p99: None, overloads: false };
+    const LENIENT: Requirements =
+        Requirements { strict: false, max_failed_percent: None, p99: None, overloads: false };
     const STRICT: Requirements = Requirements { strict: true, ..LENIENT };
     const FAST: Requirements = Requirements { p99: Some(Duration::from_millis(5)), ..LENIENT };
 
@@ -149,6 +177,18 @@ mod tests {
         results.open_loop[0].steps[0].errors = errors();
         results.faults[0].before.errors = errors();
         assert_eq!(problem_counts(&results), [0, 3, 0]);
+    }
+
+    #[test]
+    fn the_share_of_failed_requests_includes_all_phases_of_a_fault() {
+        let mut results = healthy();
+        (results.rows[0].errors, results.rows[0].requests) = (errors(), 200);
+        let fault = &mut results.faults[0];
+        (fault.before.requests, fault.during.requests, fault.during.errors) = (98, 2, errors());
+
+        let limit = |percent| Requirements { max_failed_percent: Some(percent), ..LENIENT };
+        let counts = [0.9, 1.0, 2.0].map(|percent| limit(percent).problems(&results).len());
+        assert_eq!(counts, [2, 1, 0]);
     }
 
     #[test]

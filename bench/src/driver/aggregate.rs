@@ -134,6 +134,7 @@ impl RowBuilder<'_> {
             redis: self.redis(tally.completed_cycles()),
             proxy_rss_kib: if self.target.uses_proxy() { self.proxy_rss_kib } else { None },
             fairness: fairness(self.windows),
+            requests: tally.requests,
             contended: tally.contended,
             errors: tally.errors.by_kind(),
         }
@@ -247,6 +248,8 @@ pub fn step(
         backlog: window.backlog,
         cpu_us_per_pair,
         saturated: None,
+        disrupted: window.has_shard_fault || !window.outages.is_empty(),
+        requests: window.stats.requests,
         contended: window.stats.contended,
         errors: window.stats.errors.by_kind(),
     }
@@ -262,6 +265,7 @@ fn phase(part: &WindowPhase) -> FaultPhaseResult {
         latency: part.stats.all_cycle_latencies().summary(),
         acquire: part.stats.acquire.summary(),
         proxy_rss_kib: part.proxy_rss_kib,
+        requests: part.stats.requests,
         contended: part.stats.contended,
         errors: part.stats.errors.by_kind(),
     }
@@ -338,6 +342,8 @@ mod tests {
             phases: vec![],
             samples: vec![],
             marks: vec![],
+            outages: vec![],
+            has_shard_fault: false,
         }
     }
 

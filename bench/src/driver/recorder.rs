@@ -25,6 +25,8 @@ pub struct CycleStats {
     pub unstarted: LatencyHistogram,
     /// The number of acquires that found the lock held.
     pub contended: u64,
+    /// The number of acquires, renewals and releases, including failed ones.
+    pub requests: u64,
     pub errors: ErrorCounts,
 }
 
@@ -48,6 +50,7 @@ impl CycleStats {
         self.acquire.add(&other.acquire);
         self.unstarted.add(&other.unstarted);
         self.contended += other.contended;
+        self.requests += other.requests;
         self.errors.add(&other.errors);
     }
 
@@ -55,6 +58,7 @@ impl CycleStats {
         self.cycle.clear();
         self.acquire.clear();
         self.contended = 0;
+        self.requests = 0;
         self.errors.0.clear();
     }
 }
@@ -98,8 +102,16 @@ impl ErrorCounts {
 pub struct ShardedRecorder([Mutex<CycleStats>; SHARDS]);
 
 impl ShardedRecorder {
+    /// Counts one request of `client`, and lets `update` record its outcome.
     fn with_shard(&self, client: usize, update: impl FnOnce(&mut CycleStats)) {
-        update(&mut self.0[client % SHARDS].lock().unwrap_or_else(PoisonError::into_inner));
+        let mut shard = self.0[client % SHARDS].lock().unwrap_or_else(PoisonError::into_inner);
+        shard.requests += 1;
+        update(&mut shard);
+    }
+
+    /// Records a successful renewal.
+    pub fn record_renewal(&self, client: usize) {
+        self.with_shard(client, |_| {});
     }
 
     /// Records the latency of a successful acquire.
@@ -130,7 +142,7 @@ impl ShardedRecorder {
         let mut sum = CycleStats::default();
         for shard in &self.0 {
             let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
-            if shard.cycle.count() > 0 || shard.acquire.count() > 0 || shard.errors.count() > 0 {
+            if shard.requests > 0 {
                 sum.add(&shard);
                 shard.clear();
             }

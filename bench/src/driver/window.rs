@@ -13,7 +13,7 @@ use crate::driver::progress::ProgressReporter;
 use crate::driver::recorder::CycleStats;
 use crate::driver::stop::StopSwitch;
 use crate::driver::workers::{LoadDriver, LoadMode, WorkerSchedule};
-use crate::results::{TimelineEvent, TimelineEventKind, TimelineSample};
+use crate::results::{Outage, TimelineEvent, TimelineEventKind, TimelineSample};
 use crate::servers::BenchServers;
 use crate::servers::fault::{ActiveFault, FaultPlan};
 use crate::servers::process_stats::{CpuTime, ServerProcess, proxy_resident_kib};
@@ -22,6 +22,9 @@ use crate::servers::redis_cluster::faults::FaultContext;
 
 /// How long the clients get to release their locks after the load is stopped.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The interval between two queries to the members of an external Redis Cluster.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The parameters of one measurement window.
 #[derive(Clone, Debug)]
@@ -58,6 +61,9 @@ pub struct WindowResult {
     pub phases: Vec<WindowPhase>,
     pub samples: Vec<TimelineSample>,
     pub marks: Vec<TimelineEvent>,
+    pub outages: Vec<Outage>,
+    /// Whether a shard of an external Redis Cluster lost its primary.
+    pub has_shard_fault: bool,
 }
 
 /// The measurements from one phase of a window: before, during or after a fault.
@@ -102,6 +108,7 @@ impl WindowRunner<'_> {
             Some(fault) if !fault.kind.needs_cluster() => self.servers.node_pids(fault.nodes)?,
             _ => vec![],
         };
+        self.stop.run(self.observe_shards()).await;
         let redis = self.redis_counters().await;
         self.stop.check()?;
 
@@ -122,7 +129,18 @@ impl WindowRunner<'_> {
 
         let mut state = WindowProgress::new(self, started, spec.fault, fault_pids);
         let faults = async { self.stop.run(self.disturb_cluster(spec, started)).await.transpose() };
-        tokio::try_join!(state.run_to_completion(driver, spec), faults)?;
+        let load = async { tokio::try_join!(state.run_to_completion(driver, spec), faults) };
+        let mut has_shard_fault = false;
+        let watch = async {
+            loop {
+                tokio::time::sleep(WATCH_INTERVAL).await;
+                has_shard_fault |= self.observe_shards().await;
+            }
+        };
+        tokio::select! {
+            ended = load => ended?,
+            never = watch => never,
+        };
 
         let took = started.elapsed();
         let cpu = CpuTime::read(self.processes)?.since(&cpu);
@@ -138,6 +156,8 @@ impl WindowRunner<'_> {
             joined?;
         }
 
+        has_shard_fault |= self.observe_shards().await;
+
         let mut stats = CycleStats::default();
         for phase in &state.phases {
             stats.add(&phase.stats);
@@ -152,7 +172,15 @@ impl WindowRunner<'_> {
             phases: state.phases,
             samples: state.samples,
             marks: state.marks,
+            outages: driver.outages().drain(self.target, self.began),
+            has_shard_fault,
         })
+    }
+
+    /// Returns whether a shard of an external cluster has lost its primary since the previous call.
+    async fn observe_shards(&self) -> bool {
+        let Some(cluster) = self.servers.redis_cluster() else { return false };
+        cluster.observe(self.target, self.began).await
     }
 
     async fn redis_counters(&self) -> Option<RedisCounters> {

@@ -20,6 +20,7 @@ use crate::Error;
 use crate::driver::arrivals::ArrivalSchedule;
 use crate::driver::checker::{SafetyChecker, SafetyViolation};
 use crate::driver::lock_names::{NameDistribution, NameSampler, new_name};
+use crate::driver::outages::OutageDetector;
 use crate::driver::recorder::ShardedRecorder;
 use crate::driver::stop::StopSwitch;
 use crate::results::SafetyChecks;
@@ -32,8 +33,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The time after which a request counts as failed. An acquire also gets its wait timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The minimum interval between checks for the renewal of a held lease.
-const MIN_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The number of renewals per validity period, as in the client libraries.
+const RENEWALS_PER_VALIDITY: u32 = 3;
+
+/// The longest pause before a failed renewal is repeated.
+const RENEWAL_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The age from which a lease is logged. A proxy writes a lease's metadata after one second, which
 /// can pass while the release is on its way.
@@ -91,6 +95,9 @@ pub trait LoadDriver: Send {
     /// Returns the monitor that checks the workers' grants for safety violations.
     fn monitor(&self) -> &SafetyMonitor;
 
+    /// Returns the detector that receives the outcomes of the workers' acquires.
+    fn outages(&self) -> &OutageDetector;
+
     /// Returns the number of cycles that each worker completed since the last call.
     fn take_cycle_counts(&mut self) -> Vec<u64>;
 }
@@ -120,6 +127,14 @@ struct PoolState {
     log: Option<Arc<LockLog>>,
     recorder: ShardedRecorder,
     monitor: SafetyMonitor,
+    outages: OutageDetector,
+}
+
+impl PoolState {
+    fn record_error(&self, client: usize, failure: &OperationError) {
+        self.recorder.record_error(client, failure);
+        self.monitor.record_error(failure);
+    }
 }
 
 impl<C: LockClient> WorkerPool<C> {
@@ -135,6 +150,7 @@ impl<C: LockClient> WorkerPool<C> {
             log: workload.log.clone(),
             recorder: ShardedRecorder::default(),
             monitor: SafetyMonitor::new(count),
+            outages: OutageDetector::default(),
         };
 
         let mut workers = Vec::with_capacity(clients.len());
@@ -173,6 +189,10 @@ impl<C: LockClient> LoadDriver for WorkerPool<C> {
 
     fn monitor(&self) -> &SafetyMonitor {
         &self.shared.monitor
+    }
+
+    fn outages(&self) -> &OutageDetector {
+        &self.shared.outages
     }
 
     fn take_cycle_counts(&mut self) -> Vec<u64> {
@@ -231,10 +251,7 @@ impl<C: LockClient> Worker<C> {
             Err(refusal) if refusal.class == ErrorClass::Contended => {
                 shared.recorder.record_contended(self.number, due.elapsed());
             }
-            Err(failure) => {
-                shared.recorder.record_error(self.number, failure);
-                shared.monitor.record_error(failure);
-            }
+            Err(failure) => shared.record_error(self.number, failure),
         }
         outcome.is_ok()
     }
@@ -252,11 +269,19 @@ impl<C: LockClient> Worker<C> {
             log.add_name(requested_name);
         }
 
+        let sent = Instant::now();
         let acquire = self.client.acquire(requested_name);
-        let (held, lease) =
-            with_timeout("acquire", schedule.wait + REQUEST_TIMEOUT, acquire).await?;
-
+        let outcome = with_timeout("acquire", schedule.wait + REQUEST_TIMEOUT, acquire).await;
         let granted = Instant::now();
+        match &outcome {
+            Err(failure) if failure.class == ErrorClass::Unavailable => {
+                shared.outages.record_failure(sent, granted, &failure.message);
+            }
+            Err(failure) if failure.class != ErrorClass::Contended => {}
+            _ => shared.outages.record_answer(granted),
+        }
+
+        let (held, lease) = outcome?;
         shared.recorder.record_acquire(self.number, granted.saturating_duration_since(due));
         if shared.uses_new_names {
             shared.monitor.new_name_grants.fetch_add(1, Ordering::Relaxed);
@@ -287,22 +312,38 @@ impl<C: LockClient> Worker<C> {
         Ok(())
     }
 
-    /// Holds the lock for the configured time. Polls for renewals often enough to update the safety
-    /// checker before the lease would expire.
-    async fn hold(&self, shared: &PoolState, name: usize, held: &C::Held, granted_for: Duration) {
+    /// Holds the lock for the configured time, and renews a lease that would not last that long.
+    /// Returns early if the lease is lost.
+    async fn hold(&mut self, shared: &PoolState, name: usize, held: &C::Held, validity: Duration) {
         let release_at = Instant::now() + shared.hold;
-        let poll_interval = (granted_for / 3).max(MIN_RENEWAL_POLL_INTERVAL);
+        let interval = validity / RENEWALS_PER_VALIDITY;
+        let mut renew_at = Instant::now() + interval;
 
-        loop {
-            let now = Instant::now();
-            tokio::time::sleep_until(release_at.min(now + poll_interval)).await;
-            if now + poll_interval >= release_at {
-                return;
-            }
-            if let Some(ends) = self.client.renewed_expiry(held) {
-                shared.monitor.checkers[name].record_renewal(self.number, ends);
+        while shared.hold >= validity && renew_at < release_at {
+            tokio::time::sleep_until(renew_at).await;
+            renew_at = Instant::now() + interval.max(RETRY_PAUSE);
+
+            let expiry = match with_timeout("renew", REQUEST_TIMEOUT, self.client.renew(held)).await
+            {
+                Ok(Some(expiry)) => {
+                    shared.recorder.record_renewal(self.number);
+                    Some(expiry)
+                }
+                Ok(None) => self.client.renewed_expiry(held),
+                Err(failure) => {
+                    shared.record_error(self.number, &failure);
+                    if failure.class == ErrorClass::Lost {
+                        return;
+                    }
+                    renew_at = renew_at.min(Instant::now() + RENEWAL_RETRY_PAUSE);
+                    None
+                }
+            };
+            if let Some(expiry) = expiry {
+                shared.monitor.checkers[name].record_renewal(self.number, expiry);
             }
         }
+        tokio::time::sleep_until(release_at).await;
     }
 }
 

@@ -1,5 +1,6 @@
 //! Labels for measurements, which the text and HTML reports share.
 
+use super::table::MISSING;
 use crate::results::{
     BenchResults, ClosedLoopResult, ErrorCount, FaultPhaseResult, FaultResult, OpenLoopResult,
     RateStepResult, ServerSetup,
@@ -9,6 +10,7 @@ use crate::servers::DEFAULT_NODE_COUNT;
 /// Formats a number with fewer decimal places the larger it is.
 pub fn number(value: f64) -> String {
     match value.abs() {
+        _ if !value.is_finite() => MISSING.to_owned(),
         large if large >= 1000.0 => format!("{value:.0}"),
         large if large >= 10.0 => format!("{value:.1}"),
         small if small < 0.1 => format!("{value:.3}"),
@@ -74,6 +76,13 @@ pub fn failures(results: &BenchResults) -> Vec<(String, &ErrorCount)> {
         .collect()
 }
 
+/// Returns the target and the client count of every measurement.
+pub fn targets(results: &BenchResults) -> impl Iterator<Item = (&str, u32)> {
+    let rows = results.rows.iter().map(|row| (row.target.as_str(), row.clients));
+    let rates = results.open_loop.iter().map(|open| (open.target.as_str(), open.clients));
+    rows.chain(rates).chain(results.faults.iter().map(|it| (it.target.as_str(), it.clients)))
+}
+
 /// Returns the label of a closed-loop measurement.
 pub fn row(row: &ClosedLoopResult) -> String {
     format!("{}{}, {}", row.target, setup(&row.setup), clients(row.clients))
@@ -123,6 +132,6 @@ mod tests {
     fn numbers_have_about_three_digits() {
         let numbers =
             [12345.6, 123.45, 12.345, 1.2345, 0.12345, 0.012345, f64::INFINITY].map(number);
-        assert_eq!(numbers, ["12346", "123.5", "12.3", "1.23", "0.12", "0.012", "inf"]);
+        assert_eq!(numbers, ["12346", "123.5", "12.3", "1.23", "0.12", "0.012", "-"]);
     }
 }

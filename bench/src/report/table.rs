@@ -20,13 +20,9 @@ impl<'a> Column<'a> {
         let width = cells.iter().map(|cell| cell.chars().count()).fold(3, usize::max);
         Self { cells, width }
     }
-
-    fn is_unmeasured(&self) -> bool {
-        self.cells[1..].iter().all(|cell| *cell == MISSING)
-    }
 }
 
-/// Formats a table whose first `labels` columns identify a row. Omits columns without a value.
+/// Formats a table whose first `labels` columns identify a row.
 ///
 /// If the table is too wide, long cells are wrapped. Columns that still do not fit continue in
 /// another table, which repeats the labels.
@@ -36,9 +32,6 @@ pub fn markdown(labels: usize, head: &[&str], rows: &[Vec<String>]) -> String {
     for (index, heading) in head.iter().enumerate() {
         let cells = rows.iter().map(|row| row.get(index).map_or("", String::as_str));
         let column = Column::new(std::iter::once(*heading).chain(cells).collect());
-        if index >= labels && column.is_unmeasured() {
-            continue;
-        }
 
         let narrowest =
             columns.iter().chain([&column]).map(|column| column.width.min(MIN_WRAPPED_WIDTH));
@@ -106,14 +99,13 @@ mod tests {
     fn a_wide_table_keeps_every_value_and_repeats_its_label() {
         let values: Vec<String> = (0..12).map(|index| format!("value-{index:02}")).collect();
         let label = format!("label{}", " word".repeat(30));
-        let row = [vec![label, MISSING.to_owned()], values.clone()].concat();
-        let head = [&["name", "unmeasured"][..], &["figure"; 12]].concat();
+        let row = [vec![label], values.clone()].concat();
+        let head = [&["name"][..], &["figure"; 12]].concat();
 
         let text = markdown(1, &head, &[row]);
         assert!(text.lines().all(|line| line.len() <= MAX_WIDTH), "{text}");
         assert!(values.iter().all(|value| text.contains(value)), "{text}");
         assert_eq!(text.matches("| label").count(), 2, "{text}");
         assert_eq!(text.matches("word").count(), 60, "{text}");
-        assert!(!text.contains("unmeasured"), "{text}");
     }
 }

@@ -74,7 +74,8 @@ pub struct ServersArgs {
     /// Path of the Redis server executable [default: redis-server or valkey-server on PATH]
     #[arg(long, value_name = "PROGRAM")]
     redis_server: Option<PathBuf>,
-    /// Pass the arguments after `--` to `redlockd serve`
+    /// Pass the arguments after `--` to `redlockd serve`, such as `--metrics-listen ADDRESS` to
+    /// let Prometheus scrape the temporary proxy
     #[arg(last = true, value_name = "SERVE_ARGS")]
     pub serve: Vec<String>,
     /// Issue fencing tokens from a quorum of the lock nodes instead of a separate Redis server
@@ -102,13 +103,9 @@ impl ServersArgs {
         settings
     }
 
-    fn serve_flag(&self, name: &str) -> Option<&str> {
-        self.serve.iter().enumerate().find_map(|(index, word)| {
-            match word.strip_prefix("--")?.strip_prefix(name)? {
-                "" => self.serve.get(index + 1).map(String::as_str),
-                rest => rest.strip_prefix('='),
-            }
-        })
+    /// Returns the value of the flag `--name` in the `serve` arguments.
+    pub fn serve_flag(&self, name: &str) -> Option<&str> {
+        proxy::find_flag(&self.serve, name)
     }
 
     /// Returns the Redis server executable that was specified, or else the usual name.

@@ -18,6 +18,10 @@ use crate::transport::{CONNECT_TIMEOUT, ServerAddress};
 const LIST_NODES: &str = "/redlock.v1.OperatorService/ListNodes";
 const WHO_AM_I: &str = "/redlock.v1.OperatorService/WhoAmI";
 
+/// The `serve` flags of a temporary proxy, unless the user passes them.
+const DEFAULT_FLAGS: [(&str, &str); 3] =
+    [("listen", "127.0.0.1:0"), ("metrics-listen", "127.0.0.1:0"), ("log-level", "error")];
+
 /// The executable and arguments used to start a redlockd proxy.
 #[derive(Clone, Debug)]
 pub struct ProxyLauncher {
@@ -65,15 +69,12 @@ impl ProxyLauncher {
             command.env_remove(name);
         }
 
-        command.args([
-            "serve",
-            "--listen",
-            "127.0.0.1:0",
-            "--metrics-listen",
-            "127.0.0.1:0",
-            "--log-level",
-            "error",
-        ]);
+        command.arg("serve");
+        for (name, value) in DEFAULT_FLAGS {
+            if find_flag(&self.serve, name).is_none() {
+                command.arg(format!("--{name}={value}"));
+            }
+        }
         command.args(self.arguments()).stdout(Stdio::piped());
         command
     }
@@ -106,6 +107,16 @@ impl ProxyProcess {
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
+}
+
+/// Returns the value of the flag `--name` in `arguments`.
+pub fn find_flag<'a>(arguments: &'a [String], name: &str) -> Option<&'a str> {
+    arguments.iter().enumerate().find_map(|(index, word)| {
+        match word.strip_prefix("--")?.strip_prefix(name)? {
+            "" => arguments.get(index + 1).map(String::as_str),
+            rest => rest.strip_prefix('='),
+        }
+    })
 }
 
 /// Waits until `proxy` reports all Redis servers as up, with empty send queues.

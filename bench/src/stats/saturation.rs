@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::results::RateStepResult;
+use crate::results::{ErrorCount, RateStepResult};
 
 /// The factor by which the rate grows until the target saturates.
 const GROWTH_FACTOR: f64 = 2.0;
@@ -41,7 +41,7 @@ impl SaturationCriteria {
     /// Returns the reason why the target did not sustain the step's rate, or `None` if it did.
     /// `due` is the number of scheduled cycles.
     pub fn saturation_reason(self, step: &RateStepResult, due: u64) -> Option<String> {
-        let failed: u64 = step.errors.iter().map(|error| error.count).sum();
+        let failed = ErrorCount::total(&step.errors);
         let fraction = |count: u64| count as f64 / due.max(1) as f64;
         if fraction(step.backlog) > TOLERANCE {
             return Some(format!("{} of {due} scheduled cycles did not start", step.backlog));
@@ -121,7 +121,7 @@ impl SaturationSearch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::results::{ErrorCount, LatencySummary};
+    use crate::results::LatencySummary;
 
     fn search(first: f64, limit: f64) -> (SaturationSearch, Vec<f64>) {
         let (mut search, mut tried) = (SaturationSearch::new(first), Vec::new());

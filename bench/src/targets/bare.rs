@@ -18,6 +18,7 @@ use redlockd_engine::quorum::Quorum;
 use redlockd_engine::voting::reply::Reply;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::Error;
 use crate::servers::BenchServers;
@@ -168,7 +169,7 @@ async fn issue_tokens(
 
 impl VoteCount {
     fn record_reply(&self, reply: &Reply) {
-        if matches!(reply, Reply::Yes | Reply::Released { .. })
+        if matches!(reply, Reply::Yes | Reply::Held { .. } | Reply::Released { .. })
             && self.votes_needed.load(Ordering::Relaxed) > 0
         {
             self.votes_needed.fetch_sub(1, Ordering::Relaxed);
@@ -226,10 +227,7 @@ impl LockClient for BareClient {
         let (answer, token) = oneshot::channel();
         drop(self.connections.counter.send(answer));
         let token = token.await.map_err(|_| {
-            OperationError::new(
-                "acquire: unavailable",
-                "acquire: the connection to the token counter was lost",
-            )
+            OperationError::from_code("acquire", Code::Unavailable, "the token counter is down")
         })?;
 
         Ok((
@@ -238,14 +236,20 @@ impl LockClient for BareClient {
         ))
     }
 
+    async fn renew(&mut self, held: &Self::Held) -> Result<Option<Instant>, OperationError> {
+        let sent = Instant::now();
+        let (key, value) = held.clone();
+        if self.connections.broadcast(Operation::Renew { key, value, ttl: self.ttl }).await {
+            return Ok(Some(sent + self.options.ttl));
+        }
+        Err(OperationError::not_held("renew"))
+    }
+
     async fn release(&mut self, (key, value): Self::Held) -> Result<(), OperationError> {
         let wake = Some(self.connections.wake.clone());
         if self.connections.broadcast(Operation::Release { key, value, wake }).await {
             return Ok(());
         }
-        Err(OperationError::new(
-            "release: not held",
-            "release: the lock was not held on a quorum of nodes",
-        ))
+        Err(OperationError::not_held("release"))
     }
 }

@@ -38,7 +38,15 @@ pub trait LockClient: Send + Sync + 'static {
         name: &str,
     ) -> impl Future<Output = Result<(Self::Held, ObservedLease), OperationError>> + Send;
 
-    /// Returns the lease's current expiry if it has been renewed since it was acquired.
+    /// Renews the lease and returns its new expiry, or `None` if this client sends no renewals.
+    fn renew(
+        &mut self,
+        _held: &Self::Held,
+    ) -> impl Future<Output = Result<Option<Instant>, OperationError>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Returns the lease's current expiry if the server has renewed it by itself.
     fn renewed_expiry(&self, _held: &Self::Held) -> Option<Instant> {
         None
     }
@@ -70,7 +78,11 @@ pub struct OperationError {
 pub enum ErrorClass {
     /// The lock is held. This is a correct response.
     Contended,
-    /// The request failed.
+    /// The target cannot serve requests, as opposed to being overloaded.
+    Unavailable,
+    /// The client no longer holds the lease.
+    Lost,
+    /// The request failed for another reason.
     Failure,
     /// The response was invalid, which is a safety violation.
     Violation,
@@ -88,6 +100,15 @@ impl OperationError {
             kind: "acquire: contended".into(),
             message: "acquire: another client holds the lock".to_owned(),
             class: ErrorClass::Contended,
+        }
+    }
+
+    /// Creates the error of an `operation` on a lease that has ended.
+    pub fn not_held(operation: &str) -> Self {
+        Self {
+            kind: format!("{operation}: not held").into(),
+            message: format!("{operation}: the lease had already expired or been lost"),
+            class: ErrorClass::Lost,
         }
     }
 
@@ -114,10 +135,10 @@ impl OperationError {
 
     /// Creates an error from a gRPC status code and message.
     pub fn from_code(operation: &'static str, code: Code, message: &str) -> Self {
-        Self::new(
-            format!("{operation}: {}", code_name(code)),
-            format!("{operation}: {}: {message}", code_name(code)),
-        )
+        let kind = format!("{operation}: {}", code_name(code));
+        let class =
+            if code == Code::Unavailable { ErrorClass::Unavailable } else { ErrorClass::Failure };
+        Self { message: format!("{kind}: {message}"), kind: kind.into(), class }
     }
 }
 
@@ -161,7 +182,7 @@ mod tests {
         let failure = OperationError::from_status("acquire", &Status::unavailable("2 of 5 nodes"));
         assert_eq!(
             (failure.kind.as_ref(), failure.class),
-            ("acquire: unavailable", ErrorClass::Failure)
+            ("acquire: unavailable", ErrorClass::Unavailable)
         );
         assert_eq!(failure.to_string(), "acquire: unavailable: 2 of 5 nodes");
         assert_eq!(OperationError::invalid_response("no validity").class, ErrorClass::Violation);

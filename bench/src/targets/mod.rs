@@ -23,11 +23,11 @@ pub const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// A lock implementation to measure, together with the client used to call it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum)]
 pub enum BenchTarget {
-    /// redlockd with unary gRPC calls from a minimal HTTP/2 client, including fencing tokens
+    /// redlockd with one gRPC call per request, from a minimal HTTP/2 client
     Unary,
     /// redlockd with unary JSON calls over HTTP/2, to measure the proxy's JSON overhead
     Json,
-    /// redlockd with unary gRPC calls from the tonic client, as in a typical Rust service
+    /// redlockd with one gRPC call per request, from tonic, the usual gRPC library for Rust
     Tonic,
     /// redlockd with a session: all clients share one gRPC stream per proxy
     Stream,

@@ -80,6 +80,14 @@ impl LockClient for RslockClient {
         }
     }
 
+    async fn renew(&mut self, lock: &Lock) -> Result<Option<Instant>, OperationError> {
+        let sent = Instant::now();
+        match self.manager.extend(lock, self.options.ttl).await {
+            Ok(renewed) => Ok(Some(sent + Duration::from_millis(renewed.validity_time as u64))),
+            Err(error) => Err(OperationError::new("extend: failed", format!("extend: {error}"))),
+        }
+    }
+
     async fn release(&mut self, lock: Lock) -> Result<(), OperationError> {
         // rslock does not report whether the release succeeded.
         lock.release().await;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, RedisError, RedisResult, Value};
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::Error;
 use crate::servers::redis_access::RedisAccess;
@@ -18,6 +19,9 @@ use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationEr
 
 const RELEASE_SCRIPT: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+
+const RENEW_SCRIPT: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then \
+    return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0";
 
 const SLOT_COUNT: usize = 16_384;
 const MAX_REDIRECTS: usize = 16;
@@ -99,22 +103,37 @@ impl LockClient for SetNxClient {
         }
     }
 
+    async fn renew(&mut self, held: &HeldKey) -> Result<Option<Instant>, OperationError> {
+        let expires_at = Instant::now() + self.options.ttl;
+        self.run_if_held("renew", RENEW_SCRIPT, held).await.map(|()| Some(expires_at))
+    }
+
     async fn release(&mut self, held: HeldKey) -> Result<(), OperationError> {
-        let mut delete = redis::cmd("EVAL");
-        delete.arg(RELEASE_SCRIPT).arg(1).arg(&held.key).arg(&held.value);
-        match self.router.send(&held.key, &delete).await {
+        self.run_if_held("release", RELEASE_SCRIPT, &held).await
+    }
+}
+
+impl SetNxClient {
+    /// Runs a script with the holder's value and the TTL. The script returns 1 if the value matches.
+    async fn run_if_held(
+        &mut self,
+        operation: &'static str,
+        script: &str,
+        held: &HeldKey,
+    ) -> Result<(), OperationError> {
+        let ttl_ms = self.options.ttl.as_millis() as u64;
+        let mut call = redis::cmd("EVAL");
+        call.arg(script).arg(1).arg(&held.key).arg(&held.value).arg(ttl_ms);
+        match self.router.send(&held.key, &call).await {
             Ok(Value::Int(1)) => Ok(()),
-            Ok(_) => Err(OperationError::new(
-                "release: not held",
-                "release: the key is missing or belongs to another client",
-            )),
-            Err(error) => Err(unavailable("release", &error)),
+            Ok(_) => Err(OperationError::not_held(operation)),
+            Err(error) => Err(unavailable(operation, &error)),
         }
     }
 }
 
-fn unavailable(operation: &str, error: &RedisError) -> OperationError {
-    OperationError::new(format!("{operation}: unavailable"), format!("{operation}: {error}"))
+fn unavailable(operation: &'static str, error: &RedisError) -> OperationError {
+    OperationError::from_code(operation, Code::Unavailable, &error.to_string())
 }
 
 /// The routing table that sends each command to the server of its key.

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::{Code, Streaming};
 
-use super::unary::{check_released, check_validity, request};
+use super::unary::{check_released, check_validity, or_zero, request};
 use crate::Error;
 use crate::resend::Resends;
 use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
@@ -199,8 +199,7 @@ impl SessionState {
     /// Records a lease's new expiry. Times the renewal from the latest keep-alive at or before the
     /// message that the proxy acknowledged.
     fn renew(&mut self, acked_seq: u64, since_ack: Duration, renewed: &SessionRenewed) {
-        let validity =
-            renewed.validity.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default();
+        let validity = or_zero(renewed.validity);
         let sent = self.keep_alives.iter().rev().find(|(seq, _)| *seq <= acked_seq);
 
         // Ignore renewals of a lease whose release is already in flight.
@@ -248,7 +247,7 @@ impl SessionState {
                 lost.lease
             }
             Some(ProxyMessage::Renewed(renewed)) => {
-                return self.renew(response.acked_seq, since_ack(&response), renewed);
+                return self.renew(response.acked_seq, or_zero(response.since_ack), renewed);
             }
             Some(ProxyMessage::Draining(_)) => {
                 self.is_draining = true;
@@ -314,7 +313,7 @@ impl LockClient for SessionClient {
         let sent = Instant::now();
         let acquire = SessionAcquire { request: Some(request(name, self.options)), max_hold: None };
         let (lease, answer) = self.session.acquire(acquire).await?;
-        let served_for = since_ack(&answer);
+        let served_for = or_zero(answer.since_ack);
         match answer.message {
             Some(ProxyMessage::Granted(granted)) => {
                 let (token, validity) = parse_grant(&granted, self.options)?;
@@ -342,10 +341,6 @@ impl LockClient for SessionClient {
             other => Err(response_error("release", other)),
         }
     }
-}
-
-fn since_ack(response: &SessionResponse) -> Duration {
-    response.since_ack.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default()
 }
 
 fn parse_grant(

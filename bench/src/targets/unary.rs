@@ -6,7 +6,7 @@ use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::granted::Fencing;
 use redlockd::proto::{
     AcquireRequest, AcquireResponse, Granted, ReleaseOutcome, ReleaseRequest, ReleaseResponse,
-    proto_duration,
+    RenewRequest, RenewResponse, proto_duration, renew_response,
 };
 use redlockd_cluster::coordinator::lock_id::LockId;
 use tokio::time::Instant;
@@ -22,6 +22,7 @@ const CLIENTS_PER_CONNECTION: usize = 64;
 
 /// The path of the `Acquire` method.
 pub const ACQUIRE: &str = "/redlock.v1.LockService/Acquire";
+const RENEW: &str = "/redlock.v1.LockService/Renew";
 /// The path of the `Release` method.
 pub const RELEASE: &str = "/redlock.v1.LockService/Release";
 
@@ -100,6 +101,21 @@ impl<C: RpcClient> LockClient for UnaryClient<C> {
         ))
     }
 
+    async fn renew(&mut self, lock_id: &String) -> Result<Option<Instant>, OperationError> {
+        let sent = Instant::now();
+        let ttl = Some(proto_duration(self.options.ttl));
+        let request = RenewRequest { lock_id: lock_id.clone(), ttl, ..Default::default() };
+        let response: Result<RenewResponse, _> = self.caller.call(RENEW, request).await;
+
+        match response.map_err(|status| OperationError::from_status("renew", &status))?.outcome {
+            Some(renew_response::Outcome::Renewed(renewed)) => {
+                Ok(Some(sent + or_zero(renewed.served_for) + or_zero(renewed.validity)))
+            }
+            Some(renew_response::Outcome::Lost(_)) => Err(OperationError::not_held("renew")),
+            None => Err(OperationError::invalid_response("renew: the response has no outcome")),
+        }
+    }
+
     fn lock_id(&self, held: &String) -> Option<LockId> {
         LockId::decode(held).ok()
     }
@@ -149,6 +165,11 @@ fn granted(
     }
 }
 
+/// Converts a duration of the API. A missing or negative one is zero.
+pub fn or_zero(duration: Option<prost_types::Duration>) -> Duration {
+    duration.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default()
+}
+
 /// Returns a grant's validity. Fails unless it is positive and at most the requested TTL.
 pub fn check_validity(
     validity: Option<prost_types::Duration>,
@@ -169,10 +190,7 @@ pub fn check_validity(
 pub fn check_released(outcome: ReleaseOutcome) -> Result<(), OperationError> {
     match outcome {
         ReleaseOutcome::Released => Ok(()),
-        ReleaseOutcome::NotHeld => Err(OperationError::new(
-            "release: not held",
-            "release: the lease had already expired or been lost",
-        )),
+        ReleaseOutcome::NotHeld => Err(OperationError::not_held("release")),
         ReleaseOutcome::Unspecified => {
             Err(OperationError::invalid_response("release: the response has no outcome"))
         }

@@ -59,13 +59,13 @@ fn a_session_reconnects_to_a_restarted_proxy() {
     let mut proxy = Proxy::start(&nodes, "");
     let flags = format!("--targets stream --rate 50 --hold 20ms {ENDLESS}");
     let load = Load::start(&format!("--server {} {flags}", proxy.address));
-    proxy.wait_for_more_grants(10);
+    proxy.metrics.wait_for_more_grants(10);
 
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         send_signal(proxy.process.id(), signal);
         proxy.process.wait().unwrap();
         proxy = Proxy::start_at(&proxy.address, &nodes, "");
-        proxy.wait_for_more_grants(10);
+        proxy.metrics.wait_for_more_grants(10);
     }
     load.interrupt();
 }
@@ -140,7 +140,7 @@ fn a_cluster_with_tls_and_a_password_is_loaded_through_a_failover() {
          {ENDLESS} -- {login}",
         proxy.address
     ));
-    proxy.wait_for_more_grants(20);
+    proxy.metrics.wait_for_more_grants(20);
 
     let replica = cluster.replica_of(0).unwrap();
     cluster.kill(0);
@@ -152,7 +152,7 @@ fn a_cluster_with_tls_and_a_password_is_loaded_through_a_failover() {
             lines.lines().any(|line| line.starts_with(&id) && line.contains(" 0-"))
         })
     });
-    proxy.wait_for_more_grants(50);
+    proxy.metrics.wait_for_more_grants(50);
 
     let after = load.interrupt();
     assert!(after.checks.tokens > 0, "{after:?}");

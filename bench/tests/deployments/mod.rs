@@ -21,6 +21,7 @@ use crate::{CommandOutcome, LONG_TIMEOUT_ARGS, bench, redlockd};
 mod certificates;
 mod cleanup;
 mod connections;
+mod outages;
 #[allow(dead_code)]
 #[path = "../../../tests/support/ports.rs"]
 mod ports;
@@ -74,7 +75,7 @@ fn bootstrap(urls: &str, flags: &str) {
 struct Proxy {
     process: ChildGuard,
     address: String,
-    metrics_address: String,
+    metrics: Metrics,
 }
 
 impl Proxy {
@@ -93,13 +94,19 @@ impl Proxy {
         let first_line = BufReader::new(process.stdout.as_mut().unwrap()).lines().next();
         assert!(first_line.is_some(), "the proxy did not start");
 
-        let proxy = Self { process, address: address.to_owned(), metrics_address };
-        wait_until("the proxy", || proxy.get("/readyz").contains(" 200 OK"));
+        let proxy =
+            Self { process, address: address.to_owned(), metrics: Metrics(metrics_address) };
+        wait_until("the proxy", || proxy.metrics.get("/readyz").contains(" 200 OK"));
         proxy
     }
+}
 
+/// The address of a proxy's metrics.
+struct Metrics(String);
+
+impl Metrics {
     fn get(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect(&self.metrics_address).unwrap();
+        let mut stream = TcpStream::connect(&self.0).unwrap();
         write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
 
         let mut response = String::new();

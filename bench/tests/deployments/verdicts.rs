@@ -21,6 +21,27 @@ fn a_held_lock_is_no_failure_for_any_target() {
 }
 
 #[test]
+fn a_lease_is_renewed_if_the_hold_exceeds_its_ttl() {
+    let cluster = dev::start(1, true, None).unwrap();
+    let (nodes, counter) = (urls(&cluster.nodes), cluster.fence.as_ref().unwrap().url());
+    let proxy =
+        Proxy::start(&nodes, &format!("--nodes-on-data-loss resume --fencing-url {counter}"));
+    let flags = format!(
+        "--server {} --nodes {nodes} --fencing-url {counter} --clients 1 --hold 4s --ttl 3s \
+         --window 1s --rounds 1 --strict",
+        proxy.address
+    );
+
+    let loads = ["unary", "json", "tonic", "stream", "direct", "bare", "rslock", "set-nx"]
+        .map(|target| Load::start(&format!("{flags} --targets {target}")));
+    for load in loads {
+        let row = &load.expect_success().rows[0];
+        let has_renewals = row.requests > 2 * row.pairs;
+        assert_eq!((row.pairs, has_renewals), (1, row.target != "stream"), "{row:?}");
+    }
+}
+
+#[test]
 fn a_held_lock_is_no_saturation() {
     let cluster = start_nodes(1);
     let outcome = Load::start(&format!(
@@ -51,12 +72,17 @@ fn a_proxy_that_grants_twice_fails_the_run() {
 #[test]
 fn errors_and_latency_fail_a_fixed_rate_only_on_request() {
     // The trial lock and 4 of the 19 cycles are granted.
-    let proxies = [5; 3].map(StandIn::start);
+    let proxies = [5; 5].map(StandIn::start);
     let flags = "--targets unary --rate 10 --arrivals steady --duration 2s --p99 1ns --server";
     let lenient = Load::start(&format!("{flags} {}", proxies[0].address));
     let strict = Load::start(&format!("{flags} {} --strict", proxies[1].address));
     let fast = Load::start(&format!("{flags} {} --fail-on-p99", proxies[2].address));
+    // 15 of the 23 requests fail.
+    let limited = Load::start(&format!("{flags} {} --max-failed 65%", proxies[3].address));
+    let tolerant = Load::start(&format!("{flags} {} --max-failed 66%", proxies[4].address));
 
+    limited.expect_failure("65.2% of the requests failed");
+    tolerant.expect_success();
     lenient.expect_success();
     let text = strict.expect_failure("15 requests failed (acquire: unavailable): no quorum.");
     assert!(!text.contains("violation"), "{text}");
@@ -70,13 +96,13 @@ fn an_interrupted_first_window_is_reported() {
     let flags = format!("--server {} --clients 2 {ENDLESS}", proxy.address);
 
     let closed = Load::start(&format!("{flags} --hold 20ms"));
-    proxy.wait_for_more_grants(10);
+    proxy.metrics.wait_for_more_grants(10);
     let results = closed.interrupt();
     assert_eq!((results.rows.len(), results.timelines.len()), (1, 1));
     assert!(results.rows[0].pairs > 0, "{results:?}");
 
     let open = Load::start(&format!("{flags} --rate 50 --arrivals steady"));
-    proxy.wait_for_more_grants(10);
+    proxy.metrics.wait_for_more_grants(10);
     let results = open.interrupt();
     let step = &results.open_loop[0].steps[0];
     assert!(step.achieved_per_s > 0.0 && step.window_s <= results.run.took_s, "{step:?}");

@@ -25,7 +25,7 @@ use clap::{Args, ValueEnum, value_parser};
 use crate::commands::arguments::{MAX_THREADS, parse_window_length};
 use crate::driver::contenders::{ContentionStats, LockContenders};
 use crate::report::labels::counted;
-use crate::report::text::build_warning;
+use crate::report::summary::build_warning;
 use crate::servers::etcd::{EtcdArgs, EtcdServer};
 use crate::servers::{BenchServers, ServersArgs};
 use crate::targets::client::LockClient;
@@ -143,7 +143,7 @@ pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<Vec<Str
         lock_types::measure(&mut bench).await?;
     }
 
-    output::report(&(warning.unwrap_or_default() + &bench.report.text()))?;
+    output::report(&(warning.map_or(String::new(), |text| text + "\n") + &bench.report.text()))?;
     Ok(match bench.report.failures {
         0 => vec![],
         failures => vec![format!("the run had {}", counted(failures, "failure"))],

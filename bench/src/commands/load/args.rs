@@ -55,9 +55,9 @@ const MAX_WARM_UP_WITH_DURATION: Duration = Duration::from_secs(1);
 ///
 /// The exit code is 1 after a safety violation: overlapping leases, a fencing token that does not
 /// increase, an invalid response or a leftover lock key. It is also 1 if a target completes no
-/// cycle, or if the run misses --strict or --fail-on-p99. An acquire that finds its lock held is
-/// `contended`, which is not a failure. Neither are the double grants of set-nx. Ctrl-C prints the
-/// results so far and exits with code 130.
+/// cycle, or if the run misses --strict, --max-failed or --fail-on-p99. An acquire that finds its
+/// lock held is `contended`, which is not a failure. Neither are the double grants of set-nx.
+/// Ctrl-C prints the results so far and exits with code 130.
 ///
 /// CPU time per cycle is the user and system time of all processes in a window, divided by the
 /// number of cycles. The `client` share is this process, including the target's client code: the
@@ -117,7 +117,8 @@ pub struct LoadArgs {
     /// follows it
     #[arg(long, value_name = "TEXT", default_value = DEFAULT_NAME_PREFIX)]
     pub name_prefix: String,
-    /// Hold each lock for this duration before releasing it
+    /// Hold each lock for this duration before releasing it. A lease that would expire earlier is
+    /// renewed
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = hold)]
     pub hold: Duration,
     /// Time to live of each lock
@@ -241,6 +242,10 @@ pub struct LoadArgs {
     /// that `--rate find` causes
     #[arg(long)]
     pub strict: bool,
+    /// Also exit with code 1 if more than this share of a measurement's requests fails, for example
+    /// 0.5%. Requests during a fault count, but not those in the overload that `--rate find` causes
+    #[arg(long, value_name = "PERCENT", value_parser = percentage)]
+    pub max_failed: Option<f64>,
     /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
@@ -264,6 +269,12 @@ fn wait(text: &str) -> Result<Duration, String> {
 
 fn hold(text: &str) -> Result<Duration, String> {
     parse_duration_in_range(text, "the hold time", Duration::ZERO, Duration::from_secs(86_400))
+}
+
+fn percentage(text: &str) -> Result<f64, String> {
+    let percent = text.strip_suffix('%').and_then(|number| number.parse().ok());
+    let valid = percent.filter(|percent| (0.0..=100.0).contains(percent));
+    valid.ok_or_else(|| "expected 0% to 100%, with the percent sign".to_owned())
 }
 
 fn rate(text: &str) -> Result<f64, String> {
@@ -379,6 +390,7 @@ impl LoadArgs {
     pub(super) fn requirements(&self) -> Requirements {
         Requirements {
             strict: self.strict,
+            max_failed_percent: self.max_failed,
             p99: self.fail_on_p99.then_some(self.p99),
             overloads: self.searches_for_rate(),
         }
@@ -518,6 +530,7 @@ impl LoadArgs {
     /// Rejects invalid flag combinations before any server is started.
     pub fn check(&self) -> Result<(), Error> {
         self.check_duration()?;
+        self.check_proxy_ports()?;
         self.cluster.check(&self.external)?;
         if self.cluster.url().is_some() && self.start_proxies > 1 {
             return Err("--start-proxies applies only to temporary Redis servers; remove it or \
@@ -553,6 +566,25 @@ impl LoadArgs {
             length + Duration::from_secs(10)
         )
         .into())
+    }
+
+    /// Rejects a fixed port that several temporary proxies would need.
+    fn check_proxy_ports(&self) -> Result<(), Error> {
+        // After `--kill-node`, each further measurement starts new servers.
+        let restarts = self.kill_node.is_some() && self.targets().len() * self.clients().len() > 1;
+        for flag in ["listen", "metrics-listen"] {
+            if let Some(address) = self.servers.serve_flag(flag)
+                && !address.ends_with(":0")
+                && (self.start_proxies > 1 || restarts)
+            {
+                return Err(format!(
+                    "several temporary proxies cannot share --{flag} {address}; remove \
+                     --start-proxies, and with --kill-node, measure one target and client count"
+                )
+                .into());
+            }
+        }
+        Ok(())
     }
 
     fn check_duration(&self) -> Result<(), Error> {
@@ -796,6 +828,8 @@ mod tests {
             &["--arrivals", "steady"],
             &["--names", "many"],
             &["--ttl", "1ms"],
+            &["--max-failed", "0.01"],
+            &["--max-failed", "101%"],
             &["--start-nodes", "3", "--nodes", "redis://r1"],
             &["--fault-nodes", "0", "--stop-node", "1s+1s"],
             &["--fault-nodes", "1"],
@@ -810,6 +844,7 @@ mod tests {
             &["--server", "http://h:1", "--yes-load", "h", "--window", "1h"],
             &["--duration", "5s", "--rate", "find"],
             &["--duration", "200ms"],
+            &["--start-proxies", "2", "--", "--metrics-listen", "127.0.0.1:1"],
             &["--names", "one", "--targets", "etcd"],
             &["--server", "http://h:1", "--yes-load", "h", "--rate", "find"],
             &[

@@ -31,10 +31,10 @@ pub async fn run(
             .await;
 
     if let Some(cluster) = servers.redis_cluster() {
-        match cluster.sample().await {
-            Ok(()) => bench.results.shards = cluster.shard_results().await,
-            Err(error) => bench.log(&format!("cannot report the shards: {error}")),
+        if let Err(error) = cluster.sample().await {
+            bench.log(&format!("The figures of the shards are incomplete: {error}."));
         }
+        bench.results.shards = cluster.shard_results().await;
     }
     completion::finish(bench, ended, args.json.as_deref(), args.requirements())
 }

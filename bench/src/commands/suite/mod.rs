@@ -242,7 +242,7 @@ pub async fn run(args: &SuiteArgs, signals: Signals) -> Result<Vec<String>, Earl
         completion::run_until_stopped(suite.measure(&args.parts()), signals, &stop, None).await;
 
     suite.bench.results.aims = suite.goals.into_results();
-    let requirements = Requirements { strict: true, p99: None, overloads: true };
+    let requirements = Requirements { strict: true, overloads: true, ..Requirements::default() };
     completion::finish(suite.bench, ended, args.json.as_deref(), requirements)
 }
 

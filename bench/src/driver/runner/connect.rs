@@ -52,7 +52,7 @@ impl BenchRunner {
             proxies: if target.uses_proxy() { proxies.len() as u32 } else { 0 },
             ..ServerSetup::default()
         };
-        Ok(TargetRun { target, servers, setup, driver, windows: vec![] })
+        Ok(TargetRun { target, servers, setup, driver, windows: vec![], outages: vec![] })
     }
 
     async fn connect_driver(

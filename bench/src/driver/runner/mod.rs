@@ -18,7 +18,8 @@ use crate::driver::window::{WindowResult, WindowRunner, WindowSpec};
 use crate::driver::workers::LoadDriver;
 use crate::report::labels::setup;
 use crate::results::{
-    self, BenchResults, ClosedLoopResult, SafetyChecks, ServerSetup, SoftwareVersion, Timeline,
+    self, BenchResults, ClosedLoopResult, Outage, SafetyChecks, ServerSetup, SoftwareVersion,
+    Timeline,
 };
 use crate::servers::etcd::{self, EtcdArgs, EtcdServer};
 use crate::servers::process_stats::{ServerKind, ServerProcess, proxy_resident_kib};
@@ -76,6 +77,8 @@ pub struct TargetRun<'a> {
     pub setup: ServerSetup,
     driver: Box<dyn LoadDriver>,
     pub windows: Vec<WindowResult>,
+    /// The outages in all windows, including the warm-up.
+    outages: Vec<Outage>,
 }
 
 impl BenchRunner {
@@ -194,7 +197,9 @@ impl BenchRunner {
             stop: &self.stop,
             began: self.began,
         };
-        runner.run(run.driver.as_mut(), spec).await
+        let window = runner.run(run.driver.as_mut(), spec).await?;
+        run.outages.extend_from_slice(&window.outages);
+        Ok(window)
     }
 
     /// Runs the clients for the warm-up period and discards the measurements.
@@ -309,14 +314,15 @@ impl BenchRunner {
         });
     }
 
-    /// Adds a finished target's safety checks to the results. The caller must already have
-    /// recorded any measurements it needs.
+    /// Adds a finished target's safety checks and outages to the results. The caller must already
+    /// have recorded any measurements it needs.
     pub fn finish_target(&mut self, run: TargetRun<'_>) {
         if run.driver.monitor().has_failures() {
             self.has_failures = true;
             self.abandon_names();
         }
         self.results.checks.add(&run.checks());
+        self.results.outages.extend(run.outages);
     }
 
     /// Gives later targets other lock names, because a lost release can have left a lock held.

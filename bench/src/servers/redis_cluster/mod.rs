@@ -5,6 +5,7 @@
 
 use futures::lock::Mutex;
 use redlockd_cluster::node::connect::discovery::slot_prefix;
+use tokio::time::Instant;
 
 use super::redis_access::RedisAccess;
 use super::survey::NodeLocation;
@@ -69,6 +70,19 @@ impl BenchCluster {
     /// Reads the counters of every member. The first call starts the measurement.
     pub async fn sample(&self) -> Result<(), Error> {
         self.meter.lock().await.sample(&self.url).await
+    }
+
+    /// Samples an external cluster while `target` is under load, and records its faults. Returns
+    /// whether a primary was replaced since the previous call.
+    pub async fn observe(&self, target: &str, run_started: Instant) -> bool {
+        if self.local.is_some() {
+            return false;
+        }
+
+        let mut meter = self.meter.lock().await;
+        // If no member reports the slots, the faults show that the primaries are down.
+        drop(meter.sample(&self.url).await);
+        meter.find_faults(target, run_started.elapsed().as_secs_f64())
     }
 
     /// Returns the work and the faults of each shard between the first and the latest sample.

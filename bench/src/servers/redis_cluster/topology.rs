@@ -27,7 +27,7 @@ pub struct ClusterUrl {
 }
 
 /// A primary with its replicas and its slots. Addresses have the form `host:port`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shard {
     pub primary: String,
     pub replicas: Vec<String>,
@@ -86,7 +86,8 @@ impl ClusterUrl {
 
         let mut failures = Vec::new();
         for member in members {
-            match tokio::time::timeout(QUERY_TIMEOUT, self.query_shards(&member)).await {
+            let query = async { query_shards(&mut self.connect(&member).await?, &member).await };
+            match tokio::time::timeout(QUERY_TIMEOUT, query).await {
                 Ok(Ok(shards)) => {
                     *known() = shards.iter().map(|shard| shard.primary.clone()).collect();
                     return Ok(shards);
@@ -98,17 +99,17 @@ impl ClusterUrl {
         Err(format!("cannot read the slots of the Redis Cluster: {}", failures.join("; ")).into())
     }
 
-    async fn query_shards(&self, member: &str) -> Result<Vec<Shard>, Error> {
-        let ranges = self.connect(member).await?.cluster_slots().await?;
-        let host = member.rsplit_once(':').map_or(member, |(host, _)| host);
-        parse_shards(&ranges, host.trim_matches(['[', ']']))
-            .ok_or_else(|| format!("{member}: invalid CLUSTER SLOTS response").into())
-    }
-
     /// Opens a direct connection to the member at `address`.
     pub async fn connect(&self, address: &str) -> Result<RedisAdminClient, Error> {
         RedisAdminClient::open(&self.member_url(address), &self.access).await
     }
+}
+
+/// Returns the shards in slot order, as reported on `link` by the member at the address `member`.
+pub async fn query_shards(link: &mut RedisAdminClient, member: &str) -> Result<Vec<Shard>, Error> {
+    let host = member.rsplit_once(':').map_or(member, |(host, _)| host);
+    parse_shards(&link.cluster_slots().await?, host.trim_matches(['[', ']']))
+        .ok_or_else(|| format!("{member}: invalid CLUSTER SLOTS response").into())
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
