@@ -7,12 +7,12 @@ BENCH := $(MEASURED)/redlockd-bench
 bench-build: dist-build
 	@tools/need etcd=etcd-server redis-server=redis-server valgrind=valgrind
 
-## bench: Run the benchmark suite (over 10 minutes); report in target/bench
+## bench: Run the benchmark suite; report in target/bench
 # Writes the report even if a benchmark misses its floor.
 bench: bench-build
 	$(BENCH) suite --json target/bench/results.json $(ARGS); code=$$?; $(BENCH) report && exit $$code
 
-## bench-long: Run the large-scale benchmarks (20 minutes)
+## bench-long: Run the large-scale benchmarks
 bench-long: bench-build
 	$(BENCH) suite --long --json target/bench/results-long.json $(ARGS); code=$$?; \
 	  $(BENCH) report --in target/bench/results-long.json --out target/bench/report-long.html && exit $$code
@@ -40,6 +40,7 @@ stream: bench-build
 
 ## contended: Compare a contended lock with etcd and rslock
 contended: bench-build
+	$(BENCH) load --targets unary,etcd,rslock --names one --wait 1m $(ARGS)
 	$(BENCH) contended $(ARGS)
 
 ## micro: Compare the acquire path's instruction counts with the stored ones

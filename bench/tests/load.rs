@@ -281,9 +281,9 @@ fn open_loop_accounts_for_every_scheduled_cycle() {
 fn suite_reports_goals_first_and_marks_unmeasured_ones() {
     let args = [
         "--parts",
-        "hung,held",
-        "--hung",
-        "3s",
+        "compare,held",
+        "--clients",
+        "64",
         "--held",
         "20",
         "--window",
@@ -304,17 +304,14 @@ fn suite_reports_goals_first_and_marks_unmeasured_ones() {
         .filter(|aim| aim.measured.is_some())
         .map(|aim| aim.what.as_str())
         .collect();
-    assert!(
-        measured.iter().filter(|what| what.starts_with("one hung node")).count() == 4,
-        "{measured:?}"
-    );
+    assert!(measured.contains(&"idle proxy memory"), "{measured:?}");
     assert!(
         !measured.iter().any(|what| what.contains("million")),
         "20 held locks must not count toward the million-lock goals: {measured:?}"
     );
     assert!(output_text.contains("not measured"), "{output_text}");
     let held: Vec<u64> = results.rows.iter().map(|row| row.setup.held).collect();
-    assert_eq!((held, results.faults.len()), (vec![10, 20, 10, 20], 2));
+    assert_eq!(held, [0, 0, 0, 0, 0, 0, 0, 10, 20, 10, 20]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::results::{
     RateStepResult, RedisUsage, ServerSetup,
 };
 use crate::servers::process_stats::{ServerKind, ServerProcess};
-use crate::stats::{median, min_max};
+use crate::stats::spread;
 use crate::targets::BenchTarget;
 
 impl BenchTarget {
@@ -33,11 +33,7 @@ pub fn ratio<W>(
     metric: impl Fn(&W) -> Option<f64>,
 ) -> Option<[f64; 3]> {
     let pairs = windows.iter().zip(others);
-    let ratios: Vec<f64> =
-        pairs.filter_map(|(window, other)| Some(metric(window)? / metric(other)?)).collect();
-    let (min, max) = min_max(ratios.iter().copied());
-    let median_ratio = median(ratios);
-    median_ratio.is_finite().then_some([median_ratio, min, max])
+    spread(pairs.filter_map(|(window, other)| Some(metric(window)? / metric(other)?)))
 }
 
 /// Returns the [`ratio`] of the cycles per second.
@@ -99,8 +95,8 @@ impl RowBuilder<'_> {
     /// aggregate all windows.
     pub fn build(&self) -> ClosedLoopResult {
         let tally = sum(self.windows.iter().map(|window| &window.stats));
-        let rates = || self.windows.iter().map(WindowResult::cycles_per_s);
-        let (min, max) = min_max(rates());
+        let rates = self.windows.iter().map(WindowResult::cycles_per_s);
+        let [median, min, max] = spread(rates).unwrap_or_default();
         let ratio = throughput_ratio(self.windows, self.rslock);
 
         let cpu = self.cpu();
@@ -121,7 +117,7 @@ impl RowBuilder<'_> {
             setup: self.setup.clone(),
             windows: self.windows.len() as u32,
             pairs: tally.completed_cycles(),
-            pairs_per_s: median(rates()),
+            pairs_per_s: median,
             pairs_per_s_least: min,
             pairs_per_s_most: max,
             ratio_to_rslock: ratio.map(|[median_ratio, _, _]| median_ratio),

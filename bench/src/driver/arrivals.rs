@@ -75,7 +75,6 @@ struct ScheduleState {
     length: Duration,
     /// The cumulative arrival count. Each arrival adds 1, or a random amount with a mean of 1.
     position: f64,
-    taken: u64,
 }
 
 impl ArrivalSchedule {
@@ -88,15 +87,7 @@ impl ArrivalSchedule {
         length: Duration,
     ) -> Self {
         let random = SmallRng::seed_from_u64(seed);
-        Self(Mutex::new(ScheduleState {
-            rate,
-            process,
-            random,
-            started,
-            length,
-            position: 0.0,
-            taken: 0,
-        }))
+        Self(Mutex::new(ScheduleState { rate, process, random, started, length, position: 0.0 }))
     }
 
     /// Takes the next scheduled start time. Returns `None` if the window has ended or has no more
@@ -107,9 +98,7 @@ impl ArrivalSchedule {
             return None;
         }
 
-        let due = schedule.next()?;
-        schedule.taken += 1;
-        Some(due)
+        schedule.next()
     }
 
     /// Removes and returns the start times before `end` that no client took. Call this after the
@@ -117,12 +106,6 @@ impl ArrivalSchedule {
     pub fn drain_unstarted(&self, end: Instant) -> Vec<Instant> {
         let mut schedule = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         std::iter::from_fn(|| schedule.next()).take_while(|due| *due < end).collect()
-    }
-
-    /// Returns the number of start times that clients have taken.
-    #[cfg(test)]
-    pub fn taken(&self) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).taken
     }
 }
 
@@ -223,8 +206,8 @@ mod tests {
         assert_eq!(arrivals.next(started + SECOND), None, "the window is over");
         let drain_unstarted = arrivals.drain_unstarted(started + SECOND);
         assert_eq!(
-            (arrivals.taken(), drain_unstarted.len()),
-            (2, 7),
+            drain_unstarted.len(),
+            7,
             "the cycles scheduled from 0.3 s to 0.9 s never started"
         );
         assert_eq!(drain_unstarted[0], started + 3 * SECOND / 10);

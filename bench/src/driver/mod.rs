@@ -2,15 +2,14 @@
 //!
 //! - [`runner`] runs the measurements of `load` and `suite` as a series of [`window`]s, and
 //!   [`aggregate`] converts those to results.
-//! - [`workers`] and [`contenders`] run the clients. [`lock_names`] and [`arrivals`] choose the
-//!   lock and the start time of each acquire/release cycle.
+//! - [`workers`] runs the clients. [`lock_names`] and [`arrivals`] choose the lock and the start
+//!   time of each acquire/release cycle.
 //! - [`checker`] checks safety, [`recorder`] collects latencies and errors, and [`outages`] finds
 //!   outages. [`progress`] prints the state of the run, and [`stop`] ends it early.
 
 pub mod aggregate;
 pub mod arrivals;
 pub mod checker;
-pub mod contenders;
 pub mod lock_names;
 mod outages;
 mod progress;

@@ -652,7 +652,7 @@ mod tests {
         let stats = work(&mut pool, LoadMode::Open(arrivals.clone()), length).await;
         // A cycle takes 50 ms but one is scheduled every 10 ms, so each waits 40 ms longer than the
         // previous one.
-        assert_eq!((stats.completed_cycles(), arrivals.taken()), (8, 8));
+        assert_eq!(stats.completed_cycles(), 8);
         let longest = stats.cycle.percentile_ms(100.0).unwrap();
         assert!((longest - (50.0 + 7.0 * 40.0)).abs() < 5.0, "maximum latency was {longest} ms");
         assert_eq!(arrivals.drain_unstarted(started + length).len(), 39 - 8);

@@ -108,11 +108,6 @@ impl ServersArgs {
         proxy::find_flag(&self.serve, name)
     }
 
-    /// Returns the Redis server executable that was specified, or else the usual name.
-    pub fn redis_program(&self) -> &Path {
-        self.redis_server.as_deref().unwrap_or(Path::new("redis-server"))
-    }
-
     /// Returns the path of the redlockd executable to measure.
     pub fn program(&self) -> Result<PathBuf, Error> {
         match &self.redlockd {

@@ -1,4 +1,4 @@
-//! Queries Redis servers directly, bypassing the proxy, for statistics, keys and ACL changes.
+//! Queries Redis servers directly, bypassing the proxy, for statistics and keys.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -270,18 +270,6 @@ impl RedisAdminClient {
             }
             cursor = next;
         }
-    }
-
-    /// Returns the key's remaining TTL in milliseconds, rounded down. Returns `None` if the key
-    /// does not exist or has no expiry.
-    pub async fn time_left_ms(&mut self, key: &str) -> Result<Option<u64>, Error> {
-        let left: i64 = self.query(redis::cmd("PTTL").arg(key)).await?;
-        Ok(u64::try_from(left).ok())
-    }
-
-    /// Applies an ACL rule, such as `-publish`, to the server's default user.
-    pub async fn apply_acl_rule(&mut self, rule: &str) -> Result<(), Error> {
-        self.query(redis::cmd("ACL").arg("SETUSER").arg("default").arg(rule)).await
     }
 }
 

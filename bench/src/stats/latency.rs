@@ -54,11 +54,6 @@ impl LatencyHistogram {
         self.0.len()
     }
 
-    /// Returns the mean latency in milliseconds, or `None` without samples.
-    pub fn mean_ms(&self) -> Option<f64> {
-        if self.0.is_empty() { None } else { Some(self.0.mean() / 1_000.0) }
-    }
-
     /// Returns the given percentile in milliseconds, or `None` if there are no samples.
     pub fn percentile_ms(&self, percent: f64) -> Option<f64> {
         if self.0.is_empty() { None } else { Some(ms(self.0.value_at_percentile(percent))) }

@@ -1,16 +1,17 @@
 //! Compares the throughput and CPU time of redlockd, rslock and etcd.
 
-use super::SuiteRunner;
 use super::goals::GoalId;
+use super::{SuiteRunner, memory};
 use crate::Error;
 use crate::driver::aggregate::{cpu_costs, ratio, throughput_ratio};
 use crate::driver::runner::TargetRun;
 use crate::driver::window::WindowResult;
 use crate::servers::BenchServers;
+use crate::servers::etcd::EtcdServer;
 use crate::servers::process_stats::ServerProcess;
 use crate::targets::BenchTarget;
 
-pub const TARGETS: [BenchTarget; 7] = [
+const TARGETS: [BenchTarget; 7] = [
     BenchTarget::Unary,
     BenchTarget::Tonic,
     BenchTarget::Stream,
@@ -21,7 +22,15 @@ pub const TARGETS: [BenchTarget; 7] = [
 ];
 
 /// Compares the targets at each configured client count and records the related goals.
-pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Result<(), Error> {
+pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
+    let args = suite.args;
+    let servers = &BenchServers::start(&args.servers, Default::default())?;
+    servers.wait_until_ready().await?;
+    memory::measure_idle(suite, servers).await;
+
+    suite.bench.etcd = Some(EtcdServer::start(&args.etcd).await?);
+    suite.bench.record_versions(&args.servers, &args.etcd, &TARGETS, servers).await;
+
     for clients in suite.args.clients.clone() {
         let clients = usize::from(clients);
         let mut runs = Vec::new();

@@ -3,18 +3,16 @@
 
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-
 use super::SuiteRunner;
 use super::goals::GoalId;
-use super::long_ttl::{ACQUIRE_CONCURRENCY, LONG_TTL, with_long_ttl};
+use super::long_ttl::{ACQUIRE_CONCURRENCY, AfterAcquire, LONG_TTL, acquire_all, with_long_ttl};
 use super::memory::SETTLE_TIME;
 use super::session_close::measure_close_slowdown;
 use crate::Error;
 use crate::servers::process_stats::proxy_resident_kib;
 use crate::servers::{BenchServers, ClusterSize};
-use crate::targets::client::{LockClient, LockOptions, OperationError};
-use crate::targets::stream::{self, SessionClient};
+use crate::targets::client::LockOptions;
+use crate::targets::stream;
 
 /// The number of sessions over which the leases are distributed.
 const SESSIONS: u64 = 4;
@@ -61,41 +59,6 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         suite.goals.set_single(GoalId::LeaseMemory, Some(bytes_per_lease(before, after, count)));
     }
     Ok(())
-}
-
-/// The choice of whether to release or hold a lock after acquiring it.
-#[derive(Clone, Copy)]
-enum AfterAcquire {
-    Release,
-    Hold,
-}
-
-/// Distributes the numbered locks among the clients, acquires all of them, and returns the clients.
-async fn acquire_all(
-    clients: Vec<SessionClient>,
-    numbers: std::ops::Range<u64>,
-    then: AfterAcquire,
-) -> Result<Vec<SessionClient>, Error> {
-    let client_count = clients.len();
-    let mut tasks = JoinSet::new();
-    for (first, mut client) in (numbers.start..).zip(clients) {
-        tasks.spawn(async move {
-            for number in (first..numbers.end).step_by(client_count) {
-                let (lease, _) = client.acquire(&format!("held/{number}")).await?;
-                match then {
-                    AfterAcquire::Release => client.release(lease).await?,
-                    AfterAcquire::Hold => {}
-                }
-            }
-            Ok::<_, OperationError>(client)
-        });
-    }
-
-    let mut clients = Vec::with_capacity(client_count);
-    while let Some(done) = tasks.join_next().await {
-        clients.push(done?.map_err(|failure| failure.message)?);
-    }
-    Ok(clients)
 }
 
 /// Waits for the proxy to become idle and returns its resident memory in KiB.

@@ -30,19 +30,40 @@ pub async fn hold(servers: &BenchServers, count: u64) -> Result<(), Error> {
     let options = LockOptions { ttl: LONG_TTL, wait: Duration::ZERO };
     let clients =
         unary::clients::<H2Client>(&servers.proxies(), client_count as usize, options).await?;
+    acquire_all(clients, 0..count, AfterAcquire::Hold).await.map(drop)
+}
 
+/// The choice of whether to release or hold a lock after acquiring it.
+#[derive(Clone, Copy)]
+pub enum AfterAcquire {
+    Release,
+    Hold,
+}
+
+/// Distributes the numbered locks among the clients, acquires all of them, and returns the clients.
+pub async fn acquire_all<C: LockClient>(
+    clients: Vec<C>,
+    numbers: std::ops::Range<u64>,
+    then: AfterAcquire,
+) -> Result<Vec<C>, Error> {
+    let client_count = clients.len();
     let mut tasks = JoinSet::new();
-    for (first, mut client) in (0..).zip(clients) {
+    for (first, mut client) in (numbers.start..).zip(clients) {
         tasks.spawn(async move {
-            for number in (first..count).step_by(client_count as usize) {
-                client.acquire(&format!("held/{number}")).await?;
+            for number in (first..numbers.end).step_by(client_count) {
+                let (lease, _) = client.acquire(&format!("held/{number}")).await?;
+                match then {
+                    AfterAcquire::Release => client.release(lease).await?,
+                    AfterAcquire::Hold => {}
+                }
             }
-            Ok::<_, OperationError>(())
+            Ok::<_, OperationError>(client)
         });
     }
 
+    let mut clients = Vec::with_capacity(client_count);
     while let Some(done) = tasks.join_next().await {
-        done?.map_err(|failure| failure.message)?;
+        clients.push(done?.map_err(|failure| failure.message)?);
     }
-    Ok(())
+    Ok(clients)
 }

@@ -1,30 +1,23 @@
 //! The `redlockd-bench suite` command, which measures redlockd against the project's performance
 //! goals.
 //!
-//! - [`compare`], [`hung`], [`rates`], [`quorum_counter`], [`threads`], [`feature_overhead`],
-//!   [`distant`], [`deployment`] and [`redis_instructions`] make up the default suite.
-//! - [`held`], [`leases`], [`sessions`], [`waiters`], [`nodes`], [`proxies`] and a longer run of
-//!   [`hung`] make up the `--long` suite.
+//! - [`compare`], [`quorum_counter`] and [`deployment`] make up the default suite.
+//! - [`held`], [`leases`], [`sessions`], [`waiters`], [`nodes`] and [`proxies`] make up the `--long`
+//!   suite.
 //! - [`goals`] defines the goals. [`long_ttl`], [`memory`] and [`session_close`] are shared.
 
 mod compare;
 mod deployment;
-mod distant;
-mod feature_overhead;
 mod goals;
 mod held;
-mod hung;
 mod leases;
 mod long_ttl;
 mod memory;
 mod nodes;
 mod proxies;
 mod quorum_counter;
-mod rates;
-mod redis_instructions;
 mod session_close;
 mod sessions;
-mod threads;
 mod waiters;
 
 use std::path::PathBuf;
@@ -38,8 +31,8 @@ use crate::commands::completion::{self, EarlyExit, Signals};
 use crate::commands::verdict::Requirements;
 use crate::driver::lock_names::{DEFAULT_NAME_PREFIX, NameDistribution, run_prefix};
 use crate::driver::runner::{BenchRunner, RunSettings};
-use crate::servers::etcd::{EtcdArgs, EtcdServer};
-use crate::servers::{BenchServers, ServersArgs};
+use crate::servers::ServersArgs;
+use crate::servers::etcd::EtcdArgs;
 use crate::targets::client::LockOptions;
 use crate::targets::{DEFAULT_TTL, direct};
 use goals::GoalTable;
@@ -55,22 +48,10 @@ const WARM_UP_DIVISOR: u32 = 4;
 enum SuiteBenchmark {
     /// Compare the throughput and latency of redlockd, rslock and etcd
     Compare,
-    /// Measure throughput and latency while one of five nodes hangs for a minute
-    Hung,
-    /// Measure latency at a fixed request rate, find the saturation rate and test overload
-    Rates,
     /// Compare redlockd with rslock using the quorum counter, and count the Redis work per cycle
     Quorum,
-    /// Compare the CPU use of a two-threaded and a single-threaded proxy
-    Threads,
-    /// Measure the overhead of access control, lease auditing and tracing on a session
-    AllOn,
-    /// Measure the round trips per acquire with Redis servers that are 10 ms away
-    Distant,
     /// Compare redlockd with rslock on three nodes that are 0.3 to 2 ms away
     Deployment,
-    /// Count a Redis node's instructions per cycle with the quorum counter (needs valgrind)
-    Instructions,
     /// Compare performance with a million held locks and with ten
     Held,
     /// Measure proxy memory with 50,000 session leases, and another client's latency while 100,000
@@ -84,20 +65,17 @@ enum SuiteBenchmark {
     Nodes,
     /// Measure the overhead of waiters on other proxies, with three proxies on the same nodes
     Proxies,
-    /// Measure throughput and proxy memory while one of five nodes hangs for ten minutes
-    LongHung,
 }
 
 /// Run the benchmark suite and compare the results with the project's performance goals
 ///
 /// The command starts temporary servers on loopback. The exit code is 1 after a safety violation,
-/// or if a request fails while all nodes are healthy. A missed performance goal is reported but
-/// does not affect the exit code.
+/// or if a request fails. A missed performance goal is reported but does not
+/// affect the exit code.
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
-    /// Run the long benchmarks (held, leases, sessions, waiters, nodes, proxies, long-hung) instead
-    /// of the standard ones (compare, hung, rates, quorum, threads, all-on, distant, deployment,
-    /// instructions)
+    /// Run the long benchmarks (held, leases, sessions, waiters, nodes, proxies) instead of the
+    /// standard ones (compare, quorum, deployment)
     #[arg(long)]
     long: bool,
     /// Run only these benchmarks
@@ -113,13 +91,6 @@ pub struct SuiteArgs {
     /// Number of measurement windows per target
     #[arg(long, value_parser = value_parser!(u16).range(1..=1000), default_value_t = 5)]
     rounds: u16,
-    /// How long a node hangs in the `hung` benchmark; a quarter of this duration is also measured
-    /// before and after the fault
-    #[arg(long, value_parser = parse_window_length, value_name = "DURATION", default_value = "60s")]
-    hung: Duration,
-    /// How long a node hangs in the `long-hung` benchmark
-    #[arg(long, value_parser = parse_window_length, value_name = "DURATION", default_value = "10m")]
-    long_hung: Duration,
     /// Number of locks to hold in the `held` benchmark
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
     held: u64,
@@ -181,28 +152,11 @@ impl SuiteArgs {
     }
 
     fn parts(&self) -> Vec<SuiteBenchmark> {
+        use SuiteBenchmark::*;
         match (self.parts.is_empty(), self.long) {
             (false, _) => self.parts.clone(),
-            (true, false) => vec![
-                SuiteBenchmark::Compare,
-                SuiteBenchmark::Hung,
-                SuiteBenchmark::Rates,
-                SuiteBenchmark::Quorum,
-                SuiteBenchmark::Threads,
-                SuiteBenchmark::AllOn,
-                SuiteBenchmark::Distant,
-                SuiteBenchmark::Deployment,
-                SuiteBenchmark::Instructions,
-            ],
-            (true, true) => vec![
-                SuiteBenchmark::Held,
-                SuiteBenchmark::Leases,
-                SuiteBenchmark::Sessions,
-                SuiteBenchmark::Waiters,
-                SuiteBenchmark::Nodes,
-                SuiteBenchmark::Proxies,
-                SuiteBenchmark::LongHung,
-            ],
+            (true, false) => vec![Compare, Quorum, Deployment],
+            (true, true) => vec![Held, Leases, Sessions, Waiters, Nodes, Proxies],
         }
     }
 
@@ -242,86 +196,24 @@ pub async fn run(args: &SuiteArgs, signals: Signals) -> Result<Vec<String>, Earl
         completion::run_until_stopped(suite.measure(&args.parts()), signals, &stop, None).await;
 
     suite.bench.results.aims = suite.goals.into_results();
-    let requirements = Requirements { strict: true, overloads: true, ..Requirements::default() };
+    let requirements = Requirements { strict: true, ..Requirements::default() };
     completion::finish(suite.bench, ended, args.json.as_deref(), requirements)
 }
 
 impl SuiteRunner<'_> {
     async fn measure(&mut self, parts: &[SuiteBenchmark]) -> Result<(), Error> {
-        let standard = [
-            SuiteBenchmark::Compare,
-            SuiteBenchmark::Hung,
-            SuiteBenchmark::Rates,
-            SuiteBenchmark::LongHung,
-        ];
-        if parts.iter().any(|part| standard.contains(part)) {
-            self.run_on_default_cluster(parts).await?;
-        }
-
-        if parts.contains(&SuiteBenchmark::Quorum) {
-            quorum_counter::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Threads) {
-            threads::compare_thread_counts(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::AllOn) {
-            feature_overhead::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Distant) {
-            distant::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Deployment) {
-            deployment::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Instructions) {
-            redis_instructions::measure(self).await?;
-        }
-
-        if parts.contains(&SuiteBenchmark::Held) {
-            held::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Leases) {
-            leases::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Sessions) {
-            sessions::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Waiters) {
-            waiters::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Nodes) {
-            nodes::measure(self).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Proxies) {
-            proxies::measure(self).await?;
-        }
-        Ok(())
-    }
-
-    /// Runs the selected benchmarks that share the default cluster of five nodes and one proxy.
-    async fn run_on_default_cluster(&mut self, parts: &[SuiteBenchmark]) -> Result<(), Error> {
-        let servers = BenchServers::start(&self.args.servers, Default::default())?;
-        servers.wait_until_ready().await?;
-        memory::measure_idle(self, &servers).await;
-
-        if parts.contains(&SuiteBenchmark::Compare) {
-            self.bench.etcd = Some(EtcdServer::start(&self.args.etcd).await?);
-        }
-        self.bench
-            .record_versions(&self.args.servers, &self.args.etcd, &compare::TARGETS, &servers)
-            .await;
-
-        if parts.contains(&SuiteBenchmark::Compare) {
-            compare::measure(self, &servers).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Hung) {
-            hung::measure(self, &servers).await?;
-        }
-        if parts.contains(&SuiteBenchmark::Rates) {
-            rates::measure(self, &servers).await?;
-        }
-        if parts.contains(&SuiteBenchmark::LongHung) {
-            hung::measure_long(self, &servers).await?;
+        for part in parts {
+            match part {
+                SuiteBenchmark::Compare => compare::measure(self).await?,
+                SuiteBenchmark::Quorum => quorum_counter::measure(self).await?,
+                SuiteBenchmark::Deployment => deployment::measure(self).await?,
+                SuiteBenchmark::Held => held::measure(self).await?,
+                SuiteBenchmark::Leases => leases::measure(self).await?,
+                SuiteBenchmark::Sessions => sessions::measure(self).await?,
+                SuiteBenchmark::Waiters => waiters::measure(self).await?,
+                SuiteBenchmark::Nodes => nodes::measure(self).await?,
+                SuiteBenchmark::Proxies => proxies::measure(self).await?,
+            }
         }
         Ok(())
     }

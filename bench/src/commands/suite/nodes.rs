@@ -8,7 +8,7 @@ use crate::driver::runner::TargetRun;
 use crate::driver::window::WindowResult;
 use crate::servers::process_stats::ServerProcess;
 use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT};
-use crate::stats::{median, min_max};
+use crate::stats::spread;
 use crate::targets::BenchTarget;
 
 const TARGETS: [BenchTarget; 2] = [BenchTarget::Unary, BenchTarget::Stream];
@@ -79,12 +79,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 fn cpu_per_added_node(runs: &[TargetRun<'_>], rslock: &TargetRun<'_>) -> Option<[f64; 3]> {
     let rounds =
         runs.iter().chain([rslock]).map(|run| run.windows.len()).min()? / SLICES_PER_ROUND as usize;
-    let slopes: Vec<f64> =
-        (0..rounds).filter_map(|round| slope_in_round(runs, rslock, round)).collect();
-
-    let (least, most) = min_max(slopes.iter().copied());
-    let middle = median(slopes);
-    middle.is_finite().then_some([middle, least, most])
+    spread((0..rounds).filter_map(|round| slope_in_round(runs, rslock, round)))
 }
 
 fn slope_in_round(runs: &[TargetRun<'_>], rslock: &TargetRun<'_>, round: usize) -> Option<f64> {

@@ -8,7 +8,7 @@ use crate::driver::lock_names::NameDistribution;
 use crate::driver::window::WindowResult;
 use crate::servers::BenchServers;
 use crate::servers::redis_admin::RedisCounters;
-use crate::stats::{median, min_max};
+use crate::stats::spread;
 use crate::targets::BenchTarget;
 
 /// Measures throughput with one client and with many, and the Redis work for one client's cycle.
@@ -54,18 +54,8 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 /// Returns the median, minimum and maximum of a Redis counter per cycle. Returns `None` if no window
 /// has both a cycle and the counters.
 fn per_cycle(windows: &[WindowResult], count: fn(&RedisCounters) -> u64) -> Option<[f64; 3]> {
-    let mut values = Vec::new();
-    for window in windows {
-        let Some(redis) = &window.redis else { continue };
-        let value = count(redis) as f64 / window.stats.completed_cycles() as f64;
-        if value.is_finite() {
-            values.push(value);
-        }
-    }
-    if values.is_empty() {
-        return None;
-    }
-
-    let (least, most) = min_max(values.iter().copied());
-    Some([median(values), least, most])
+    let per_cycle = |window: &WindowResult| {
+        Some(count(window.redis.as_ref()?) as f64 / window.stats.completed_cycles() as f64)
+    };
+    spread(windows.iter().filter_map(per_cycle).filter(|value| value.is_finite()))
 }

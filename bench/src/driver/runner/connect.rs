@@ -6,7 +6,9 @@ use crate::driver::workers::{ClientWorkload, LoadDriver, WorkerPool};
 use crate::results::ServerSetup;
 use crate::rpc_client::{H2Client, JsonClient, TonicClient};
 use crate::servers::BenchServers;
-use crate::targets::{BenchTarget, bare, direct, etcd, rslock, set_nx, stream, unary};
+use crate::targets::client::LockClient;
+use crate::targets::set_nx::SetNxClient;
+use crate::targets::{BenchTarget, bare, direct, etcd, rslock, stream, unary};
 use crate::transport::ServerAddress;
 
 impl BenchRunner {
@@ -64,56 +66,37 @@ impl BenchRunner {
         workload: ClientWorkload,
     ) -> Result<Box<dyn LoadDriver>, Error> {
         let options = self.settings.options;
-        let driver: Box<dyn LoadDriver> = match target {
-            BenchTarget::Unary => Box::new(WorkerPool::new(
-                unary::clients::<H2Client>(proxies, clients, options).await?,
-                &workload,
-            )),
-            BenchTarget::Json => Box::new(WorkerPool::new(
-                unary::clients::<JsonClient>(proxies, clients, options).await?,
-                &workload,
-            )),
-            BenchTarget::Tonic => Box::new(WorkerPool::new(
-                unary::clients::<TonicClient>(proxies, clients, options).await?,
-                &workload,
-            )),
-            BenchTarget::Stream => Box::new(WorkerPool::new(
-                stream::clients(proxies, clients, options).await?,
-                &workload,
-            )),
-            BenchTarget::Direct => Box::new(WorkerPool::new(
-                direct::clients(&servers.serve_arguments(), clients, options).await?,
-                &workload,
-            )),
-            BenchTarget::Bare => Box::new(WorkerPool::new(
-                bare::clients(servers, clients, options).await?,
-                &workload,
-            )),
-            BenchTarget::Rslock => Box::new(WorkerPool::new(
-                rslock::clients(&servers.urls(), clients, options, workload.names.is_contended())?,
-                &workload,
-            )),
+        let load = &workload;
+        Ok(match target {
+            BenchTarget::Unary => {
+                pool(unary::clients::<H2Client>(proxies, clients, options).await?, load)
+            }
+            BenchTarget::Json => {
+                pool(unary::clients::<JsonClient>(proxies, clients, options).await?, load)
+            }
+            BenchTarget::Tonic => {
+                pool(unary::clients::<TonicClient>(proxies, clients, options).await?, load)
+            }
+            BenchTarget::Stream => pool(stream::clients(proxies, clients, options).await?, load),
+            BenchTarget::Direct => {
+                pool(direct::clients(&servers.serve_arguments(), clients, options).await?, load)
+            }
+            BenchTarget::Bare => pool(bare::clients(servers, clients, options).await?, load),
+            BenchTarget::Rslock => pool(
+                rslock::clients(&servers.urls(), clients, options, load.names.is_contended())?,
+                load,
+            ),
             BenchTarget::SetNx => {
-                let clients = match (servers.redis_cluster(), servers.urls().first()) {
-                    (Some(cluster), _) => {
-                        set_nx::cluster_clients(&cluster.url, clients, options).await?
-                    }
-                    (None, Some(node)) => {
-                        set_nx::node_clients(node, servers.node_access(), clients, options)
-                    }
-                    (None, None) => return Err("target set-nx needs a Redis node".into()),
-                };
-                Box::new(WorkerPool::new(clients, &workload))
+                pool(vec![SetNxClient::connect(servers, options).await?; clients], load)
             }
             BenchTarget::Etcd => {
-                let etcd = self
-                    .etcd
-                    .as_ref()
-                    .ok_or("cannot run the etcd target: no etcd server was started")?;
-                Box::new(WorkerPool::new(etcd::clients(etcd, clients).await?, &workload))
+                let etcd = self.etcd.as_ref().ok_or("the etcd target needs an etcd server")?;
+                pool(etcd::clients(etcd, clients).await?, load)
             }
-        };
-
-        Ok(driver)
+        })
     }
+}
+
+fn pool(clients: Vec<impl LockClient>, workload: &ClientWorkload) -> Box<dyn LoadDriver> {
+    Box::new(WorkerPool::new(clients, workload))
 }
