@@ -61,7 +61,7 @@ async fn a_refusal_counts_once_on_every_transport() {
 
     // These callers go on waiting in another request.
     call_batch(proxy, vec![acquire_call(waiting())]).await.unwrap();
-    let request_id = b"a split wait".to_vec().into();
+    let request_id = b"the ID of a split wait".to_vec().into();
     contended(&mut client, AcquireRequest { further_wait: seconds(9), request_id, ..waiting() })
         .await;
 
