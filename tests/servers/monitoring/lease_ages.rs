@@ -71,8 +71,13 @@ async fn a_lease_counts_while_a_session_renews_it() {
     let proxy = &deployment.proxy;
     let mut session = RawSession::open(proxy).await;
 
-    session.take("jobs/report", 3_000).await;
-    until("the first renewal", async || (proxy.metric(JOBS).await > 0.0).then_some(())).await;
+    let (report, _) = session.take("jobs/report", 3_000).await;
+    let mut renewals = 0;
+    while proxy.metric(JOBS).await == 0.0 {
+        assert!(renewals < 10, "the lease does not count");
+        session.renewed(report.lease).await;
+        renewals += 1;
+    }
 
     let adopted = session.adopt(&renew_old_lease(proxy, request_for("jobs/old"), 5).await, 1);
     session.granted(adopted).await;

@@ -13,8 +13,8 @@ use super::error::ApiError;
 use super::handle::{Api, HandlerResult, RequestContext};
 use super::{acquire_options, convert};
 use crate::admission::LimitedResource;
+use crate::admission::activity::is_refusal;
 use crate::proto;
-use crate::telemetry::activity::is_refusal;
 
 /// Whether an acquire with `wait` may join the wait queue.
 #[derive(Clone, Copy, PartialEq, Eq)]

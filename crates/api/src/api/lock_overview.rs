@@ -17,6 +17,7 @@ use super::outages;
 use super::overview_cache::{MAX_VIEWS, OverviewFilter, OverviewSnapshot};
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::LimitedResource;
+use crate::admission::activity::RankedCaller;
 use crate::proto::{self, proto_duration};
 
 /// Maximum time that an `Overview` request waits for an uncached lock summary before returning
@@ -118,7 +119,19 @@ impl Api {
         let callers = activity.busiest_callers(now, |caller| {
             !own_identity_only || viewer.as_ref().is_some_and(|viewer| viewer.name == caller)
         });
-        proto::RecentActivity { contended, callers, own_identity_only }
+
+        let contended = contended.into_iter().map(|(name, refusals)| proto::ContendedLock {
+            name: name.as_str().to_owned(),
+            refusals,
+        });
+        let callers = callers.into_iter().map(|RankedCaller { caller, requests, rejections }| {
+            proto::CallerActivity { caller, requests, rejections }
+        });
+        proto::RecentActivity {
+            contended: contended.collect(),
+            callers: callers.collect(),
+            own_identity_only,
+        }
     }
 
     fn spawn_scanner(&self) {

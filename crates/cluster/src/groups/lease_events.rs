@@ -29,7 +29,11 @@ impl NodeGroupRouter {
         coordinator.record_event(id, event, at, observer);
 
         if let Some(ended) = event.ended_id(id) {
-            coordinator.metrics().lease_ages().on_ended(ended);
+            coordinator.metrics().lease_ages().on_ended(
+                &ended.value,
+                ended.granted_at,
+                ended.names(),
+            );
         }
     }
 
@@ -42,7 +46,8 @@ impl NodeGroupRouter {
             return;
         }
 
-        self.metrics().lease_ages().on_renewed(id, self.now() + validity.as_duration());
+        let valid_until = self.now() + validity.as_duration();
+        self.metrics().lease_ages().on_renewed(&id.value, id.granted_at, id.names(), valid_until);
         observer.sees_renewal(id, validity.as_duration());
     }
 

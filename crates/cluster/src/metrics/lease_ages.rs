@@ -11,7 +11,6 @@ use redlockd_engine::lease::{LockName, LockValue};
 use tokio::time::Instant;
 
 use super::PrefixMetrics;
-use crate::coordinator::lock_id::LockId;
 
 struct AgeSeries {
     leases: Mutex<OldestLeases<Instant>>,
@@ -52,23 +51,34 @@ impl LeaseAges {
         matching.indexes().map(|index| &self.series[index]).chain(self.series.last())
     }
 
-    pub(crate) fn on_renewed(&self, id: &LockId, valid_until: Instant) {
-        let granted_ms = unix_ms(id.granted_at);
+    pub(crate) fn on_renewed<'a>(
+        &self,
+        value: &LockValue,
+        granted_at: SystemTime,
+        names: impl Iterator<Item = &'a LockName>,
+        valid_until: Instant,
+    ) {
+        let granted_ms = unix_ms(granted_at);
         self.latest_grant_ms.fetch_max(granted_ms, Ordering::Relaxed);
 
-        for series in self.series_of(id.names()) {
-            series.leases.lock().on_renewed((granted_ms, id.value.clone()), valid_until);
+        for series in self.series_of(names) {
+            series.leases.lock().on_renewed((granted_ms, value.clone()), valid_until);
         }
     }
 
-    pub(crate) fn on_ended(&self, id: &LockId) {
-        let granted_ms = unix_ms(id.granted_at);
+    pub(crate) fn on_ended<'a>(
+        &self,
+        value: &LockValue,
+        granted_at: SystemTime,
+        names: impl Iterator<Item = &'a LockName>,
+    ) {
+        let granted_ms = unix_ms(granted_at);
         if granted_ms > self.latest_grant_ms.load(Ordering::Relaxed) {
             return;
         }
 
-        let lease = (granted_ms, id.value.clone());
-        for series in self.series_of(id.names()) {
+        let lease = (granted_ms, value.clone());
+        for series in self.series_of(names) {
             series.leases.lock().on_ended(&lease);
         }
     }

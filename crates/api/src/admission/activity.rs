@@ -12,8 +12,7 @@ use redlockd_engine::inspection::recent_counts::RecentCounts;
 use redlockd_engine::lease::LockName;
 use tokio::time::Instant;
 
-use crate::admission::CallerResourceUsage;
-use crate::proto::{CallerActivity, ContendedLock};
+use super::CallerResourceUsage;
 
 /// Maximum number of locks or callers in a ranking.
 const MAX_RANKED: usize = 20;
@@ -47,6 +46,13 @@ pub(crate) struct UnreportedRequests {
     unranked: RequestCounts,
     /// The ranked requests since the last scrape of `/metrics`.
     pub unscraped: RequestCounts,
+}
+
+/// One row of the ranking of callers.
+pub(crate) struct RankedCaller {
+    pub caller: String,
+    pub requests: u64,
+    pub rejections: u64,
 }
 
 #[derive(Default)]
@@ -116,15 +122,14 @@ impl Activity {
         &self,
         now: Instant,
         is_shown: impl Fn(&str) -> bool,
-    ) -> Vec<ContendedLock> {
+    ) -> Vec<(LockName, u64)> {
         let totals = self.refusals.lock().totals(now - self.started);
 
-        let mut locks = Vec::from_iter(totals.iter().filter(|(name, _)| is_shown(name.as_str())));
-        locks.sort_by_key(|(_, refusals)| Reverse(**refusals));
-        let locks = locks.into_iter().take(MAX_RANKED);
+        let mut locks =
+            Vec::from_iter(totals.into_iter().filter(|(name, _)| is_shown(name.as_str())));
+        locks.sort_by_key(|(_, refusals)| Reverse(*refusals));
+        locks.truncate(MAX_RANKED);
         locks
-            .map(|(name, &refusals)| ContendedLock { name: name.as_str().to_owned(), refusals })
-            .collect()
     }
 
     /// Returns the callers with the most rejections and then requests, among those that `is_shown`
@@ -133,7 +138,7 @@ impl Activity {
         &self,
         now: Instant,
         is_shown: impl Fn(&str) -> bool,
-    ) -> Vec<CallerActivity> {
+    ) -> Vec<RankedCaller> {
         self.rank_new_requests(now);
         let (mut requests, rejections) = {
             let counts = self.callers.lock();
@@ -150,7 +155,7 @@ impl Activity {
         let mut callers = Vec::new();
         for (caller, requests) in requests.into_iter().filter(|(caller, _)| is_shown(caller)) {
             let rejections = rejections.get(&caller).copied().unwrap_or(0);
-            callers.push(CallerActivity { caller, requests, rejections });
+            callers.push(RankedCaller { caller, requests, rejections });
         }
         callers.sort_by_key(|caller| Reverse((caller.rejections, caller.requests)));
         callers.truncate(MAX_RANKED);

@@ -17,7 +17,9 @@ use redlockd_cluster::trace::{Trace, TraceSpan};
 use redlockd_engine::admission::rate_limit;
 use tokio::time::Instant;
 
-use crate::telemetry::activity::{Activity, UnreportedRequests};
+pub(crate) mod activity;
+
+use activity::{Activity, UnreportedRequests};
 
 /// Maximum number of open sessions per proxy.
 pub const MAX_SESSIONS: usize = 100_000;
