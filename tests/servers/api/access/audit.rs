@@ -169,10 +169,12 @@ async fn only_a_lease_without_a_known_end_gets_a_renewed_entry() {
     let crashed = granted(&mut client, crashed).await.lock_id;
     let released = granted(&mut client, request_for("released")).await.lock_id;
     let running = granted(&mut client, request_for("running")).await.lock_id;
-    for lock_id in [&crashed, &released, &running] {
+    let freed = granted(&mut client, request_for("freed")).await.lock_id;
+    for lock_id in [&crashed, &released, &running, &freed] {
         renew(&mut client, lock_id, seconds(60)).await;
     }
     release(&mut client, &released).await;
+    assert_eq!(run(proxy, &["revoke", "freed", "--now", "--reason", "hangs"]).code, 0);
 
     let last_renewal = SystemTime::now();
     renew(&mut client, &crashed, seconds(2)).await;

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use redlockd_engine::lease::{LockName, LockValue};
+use redlockd_engine::lease::{LeaseId, LockName};
 use tokio::time::Instant;
 
 use super::JsonEncodedFields;
@@ -13,8 +13,8 @@ use super::JsonEncodedFields;
 /// Maximum number of deferred entries. They take about 30 MB.
 const MAX_DEFERRED: usize = 65_536;
 
-/// One lock name of a lease, and the value that the lease stores under it.
-pub(super) type LeaseKey = (LockName, LockValue);
+/// One lock name of a lease, and the lease's ID for it, which a revocation does not change.
+pub(super) type LeaseKey = (LockName, LeaseId);
 
 /// The entry for each lease's latest renewal, with the end of the lease's validity.
 #[derive(Default)]
@@ -60,7 +60,7 @@ mod tests {
         let (mut renewals, now) = (DeferredRenewals::default(), Instant::now());
         let name = LockName::new("a").unwrap();
         let mut defer = |number: usize| {
-            let lease = (name.clone(), LockValue::new(number as u128, None, None));
+            let lease = (name.clone(), LeaseId(number as u64));
             renewals.defer(lease, now, JsonEncodedFields::default())
         };
 
