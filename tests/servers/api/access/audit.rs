@@ -11,6 +11,7 @@ use redlockd_cluster::coordinator::lock_id::LockId;
 use serde_json::Value;
 
 use super::permissions::{AccessFixture, token_channel};
+use crate::api::session::client::RawSession;
 use crate::support::*;
 
 fn read_entries(path: &Path) -> Vec<Value> {
@@ -192,6 +193,23 @@ async fn only_a_lease_without_a_known_end_gets_a_renewed_entry() {
     let mut names = Vec::from_iter(renewed.map(|entry| entry["name"].as_str().unwrap()));
     names.sort_unstable();
     assert_eq!(names, ["crashed/1", "crashed/2", "running"]);
+}
+
+#[tokio::test]
+async fn an_adoption_names_the_previous_lease() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];
+    let deployment = Deployment::nodes(1).patient().flags(&flags).start().await;
+    let mut client = deployment.proxy.client().await;
+    let mut session = RawSession::open(&deployment.proxy).await;
+
+    let lease = session.adopt(&granted(&mut client, request_for("job")).await.lock_id, 1);
+    session.granted(lease).await;
+
+    let grant = wait_for_entry(log.path(), "granted", "job").await;
+    let adoption = wait_for_entry(log.path(), "adopted", "job").await;
+    assert_eq!(adoption["previous_lease"], grant["lease"]);
+    assert_ne!(adoption["lease"], grant["lease"]);
 }
 
 /// Every revocation must be attributable afterwards, so it fails without an audit entry. Other
