@@ -5,7 +5,7 @@ MEASURED := $(TARGET)/dist
 BENCH := $(MEASURED)/redlockd-bench
 
 bench-build: dist-build
-	@tools/need etcd=etcd-server redis-server=redis-server valgrind=valgrind
+	@tools/need etcd=etcd-server redis-server=redis-server
 
 ## bench: Run the benchmark suite; report in target/bench
 # Writes the report even if a benchmark misses its floor.
