@@ -13,7 +13,6 @@ const ROOT_RULES: DependencyRules = &[
 ];
 
 const SERVER_RULES: DependencyRules = &[
-    ("html_builder", &[]),
     ("proto_descriptors", &["proto"]),
     ("transport", &[]),
     ("grpc", &["proto", "proto_descriptors", "transport"]),
