@@ -6,12 +6,17 @@ use redlockd_format::counts::number;
 use super::components::{MAX_TABLE_ROWS, lock, untrusted_text};
 use crate::proto::RecentActivity;
 
-pub(super) fn render(activity: &RecentActivity) -> Markup {
+/// Renders both rankings. `is_restricted` means that the visitor may not see every lock.
+pub(super) fn render(activity: &RecentActivity, is_restricted: bool) -> Markup {
     html! {
         section {
             h2 #contended { "Most refused locks" }
             p.soft {
-                @if activity.contended.is_empty() { "No acquire was refused at" } @else { "At" }
+                @if activity.contended.is_empty() {
+                    "No lock " @if is_restricted { "visible to you " } "was refused at"
+                } @else {
+                    "At"
+                }
                 " this proxy in the last minute."
             }
             @if !activity.contended.is_empty() {

@@ -105,7 +105,9 @@ impl Dashboard {
                 section { (wait_queues::queue_table(waits)) }
                 section { (locks(overview, waits)) }
                 section { (owners(&overview.owners)) }
-                @if let Some(recent) = &overview.activity { (activity::render(recent)) }
+                @if let Some(recent) = &overview.activity {
+                    (activity::render(recent, overview.restricted))
+                }
             }
             @if health.problems.is_empty() { (nodes) }
         }
