@@ -68,11 +68,12 @@ def read_counters(setup: Setup) -> tuple[float, int]:
 def start_watch(setup: Setup, prefix: str, stack: contextlib.ExitStack) -> None:
     """Runs `redlockd watch` until `stack` closes."""
     proxy = setup.proxy
-    watch = proxy.sandbox.spawn("watch", [proxy.sandbox.binary, "watch", "--prefix", prefix, "--server", proxy.url])
+    command = [proxy.sandbox.binary, "watch", "--prefix", prefix, "--server", proxy.url]
+    watch = proxy.sandbox.spawn(f"watch-{prefix.strip('/')}", command)
     stack.callback(wait_until, lambda: not any(proxy.values("redlock_watchers")), "the watch ends")
     stack.callback(watch.stop)
     stack.callback(watch.wait_until, lambda: watch.find(prefix), "the watch prints an event")
-    watch.wait_until(lambda: all(proxy.values("redlock_node_listening")), "the proxy subscribes")
+    watch.wait_until(lambda: watch.find("^complete"), "the watch reports all events")
 
 
 async def measure(row: Row, setup: Setup, driver: AsyncDriver) -> str:
