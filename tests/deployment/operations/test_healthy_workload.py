@@ -158,6 +158,14 @@ class Workload:
         self._stderr = sandbox.enter_context(self._client_errors.open("ab"))
 
     def record(self) -> list[Recording]:
+        has_ended = threading.Event()
+        try:
+            return self._record_phases(has_ended)
+        finally:
+            # The loops would otherwise replace each process that the sandbox stops.
+            has_ended.set()
+
+    def _record_phases(self, has_ended: threading.Event) -> list[Recording]:
         self._start_standbys()
         recordings = [Recording(proxy) for proxy in self._proxies]
         time.sleep(IDLE_PHASE)
@@ -165,8 +173,6 @@ class Workload:
             recording.record_phase()
 
         # The pool runs alone at first, because the short waits of other clients would hide its own.
-        has_ended = threading.Event()
-        self.sandbox.callback(has_ended.set)
         loops = [start_thread(partial(self._run_pool_worker, number, has_ended)) for number in range(POOL_WORKERS)]
         time.sleep(POOL_PHASE)
         for recording in recordings:
