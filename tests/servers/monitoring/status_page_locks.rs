@@ -231,6 +231,11 @@ async fn a_revocation_ends_only_the_chosen_lease() {
     assert_contains(&form, &["granted 1 other name", "./lock?name=stock"]);
     assert!(!only_form("job").await.body.contains("was granted"));
 
+    // The only reader of the parent is the subtree lock.
+    let mode = LockMode::All.into();
+    granted(&mut client, AcquireRequest { subtree: true, mode, ..lease("//a/b", "mover") }).await;
+    assert_contains(&only_form("//a").await.body, &["granted 1 other name", "<bdi>//a/b</bdi>"]);
+
     granted(&mut client, long_hold("backup", "running")).await;
     let form = only_form("backup").await;
     assert_eq!(

@@ -145,7 +145,12 @@ fn summary(lock: &LockDescription<'_>) -> Markup {
         }
         @match lock.occupancy {
             Occupancy::Free if lock.subtree.is_none() => p { "This lock is not held." },
-            Occupancy::Shared => p { "Shared by " (count(leases, "reader")) "." },
+            Occupancy::Shared => p {
+                "Shared by " (count(leases, "reader")) "."
+                @if lock.name.starts_with("//") {
+                    " A subtree lock below this name counts as a reader."
+                }
+            },
             Occupancy::Slots => p {
                 (count(leases, "slot")) " taken. The number of slots is not stored, because each "
                 "request states it."

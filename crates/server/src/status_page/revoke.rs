@@ -252,8 +252,7 @@ async fn confirmation(
 
 /// Renders a warning if the lease of `holder` also holds other names than `name`.
 ///
-/// Only the holder's lock ID lists them, and each has a lease ID of its own. They share their
-/// owner, reason, fencing token and the millisecond of their grant.
+/// Only the holder's lock ID lists them, and each has a lease ID of its own.
 async fn other_names(request: &PageRequest, name: &str, holder: &Holder) -> Lookup<Markup> {
     let list = ListRequest { owner: holder.owner.clone(), page_size: u32::MAX, ..<_>::default() };
     let page = request.api.list(list, request.context()).await?;
@@ -280,9 +279,15 @@ async fn other_names(request: &PageRequest, name: &str, holder: &Holder) -> Look
     })
 }
 
-fn is_same_grant(one: &HeldLock, other: &HeldLock) -> bool {
-    (one.held_for, one.fencing_token) == (other.held_for, other.fencing_token)
-        && (&one.owner, &one.reason) == (&other.owner, &other.reason)
+/// Returns whether one lease holds both locks, judged by the millisecond of their grant, their
+/// owner, their reason and their fencing token.
+fn is_same_grant(own: &HeldLock, other: &HeldLock) -> bool {
+    // A subtree lock shares each of its parents, which have neither its reason nor its token.
+    let is_below = other.name.strip_prefix(&own.name).is_some_and(|rest| rest.starts_with('/'));
+    let is_parent = own.holders > 0 && own.name.starts_with("//") && is_below;
+
+    (own.held_for, &own.owner) == (other.held_for, &other.owner)
+        && (is_parent || (own.fencing_token, &own.reason) == (other.fencing_token, &other.reason))
 }
 
 /// Renders the result of a revocation. It has no button, which could belong to the next holder.
