@@ -308,7 +308,24 @@ async fn a_failed_lookup_is_not_shown_as_an_empty_result() {
     assert!(!page.contains("No clients are waiting"), "{page}");
     let page = open("/lock?name=a", "Cannot look up the events").await.body;
     assert!(!page.contains("No events"), "{page}");
+    let page = open("/lock?name=a", "Cannot look up whether this name has semaphore").await.body;
+    assert!(page.contains(">unknown</span></h1>") && !page.contains("is not held"), "{page}");
 
     let json = open("/index.json", "failed_lookups").await.json();
     assert!(json["waits"].is_null() && json["failed_lookups"]["waits"].is_string(), "{json}");
+}
+
+#[tokio::test]
+async fn a_path_below_a_hidden_subtree_lock_is_not_called_free() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("oncall", "see = [\"//a/*\"]\n[anybody]\nlock = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    let mode = LockMode::All.into();
+    granted(&mut client, AcquireRequest { subtree: true, mode, ..lease("//a", "mover") }).await;
+
+    let page = http_request(&proxy, "GET", "/lock?name=//a/7", &basic_auth("oncall"), &[]).await;
+    assert_contains(&page.body, &[">not held</span></h1>", "a subtree lock would block it"]);
+    assert!(!page.body.contains("mover"), "{}", page.body);
 }

@@ -9,6 +9,8 @@ use futures::future::{OptionFuture, try_join_all};
 use maud::{Markup, html};
 use redlock_types::text;
 use redlockd_engine::admission::permissions::Permission;
+use redlockd_engine::keyspace::multi_key::ancestor_names;
+use redlockd_engine::lease::LockName;
 use redlockd_engine::operations::semaphore::{MAX_NAME_BYTES, MAX_SLOTS};
 use redlockd_format::counts::{count, lock_count_summary};
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
@@ -90,16 +92,27 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Markup> {
         .all(|lease| lease.hold_left.is_some() || lease.holder.reason.starts_with(RUN_REASON));
     let related = OptionFuture::from(may_be_job.then(|| related_locks(request, &lock))).await;
     let marker = finished_period(name, &state);
-    let (class, sign) = if marker.is_some() { ("good-text", "done") } else { sign(&lock) };
+    let is_free = lock.occupancy == Occupancy::Free && lock.subtree.is_none();
+    let is_unknown = is_free && matches!(slots, Some(Err(_)));
+    let may_be_blocked = is_free && has_hidden_parent(request, name);
+    let (class, sign) = match marker {
+        Some(_) => ("good-text", "done"),
+        None if is_unknown => ("fair-text", "unknown"),
+        None if may_be_blocked => ("soft", "not held"),
+        None => sign(&lock),
+    };
 
     Ok(html! {
         h1 { (untrusted_text(&text::name(name))) span class={ "sign " (class) } { (sign) } }
         @if let Some(marker) = marker {
             (marker)
             @for lease in &lock.leases { (revoke::offer(request, &lock, lease)) }
-        } @else {
+        } @else if !is_unknown {
             (summary(&lock))
             @for it in lock.leases.iter().chain(&lock.subtree) { (holder(request, &lock, it)) }
+        }
+        @if may_be_blocked {
+            p.soft { "You may not see one of its parents, where a subtree lock would block it." }
         }
         @if let Some(Err(failure)) = &slots {
             (failed_lookup("whether this name has semaphore slots that are taken", failure))
@@ -123,6 +136,13 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Markup> {
         h2 { "State " @if lock.occupancy == Occupancy::Slots { "of slot 0 " } "on each node" }
         (votes(&state.votes))
     })
+}
+
+/// Returns whether the visitor may not see an ancestor of `name`. `Get` omits its subtree lock.
+fn has_hidden_parent(request: &PageRequest, name: &str) -> bool {
+    let Some(rights) = request.api.visibility(request.credentials.clone()) else { return false };
+    let parents = LockName::new(name).map(|name| ancestor_names(&name)).unwrap_or_default();
+    parents.iter().any(|parent| !rights.allow(Permission::See, parent.as_str()))
 }
 
 /// Returns the CSS class and the word for the state of a lock.
