@@ -266,9 +266,7 @@ async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
     for (owner, expected) in
         [("ann@web-1:1000", listed("ann@web-1:1000")), ("ann@web-1", both_processes)]
     {
-        let count = format!(">{} locks", expected.len());
-        wait_for_page(proxy, &format!("/locks?owner={owner}"), &format!("{count}.")).await;
-
+        // The first request starts the scan, which need not finish in time.
         let (mut names, mut token) = (Vec::new(), String::new());
         while names.is_empty() || !token.is_empty() {
             let path = format!("/locks.json?owner={owner}&page_token={token}");
@@ -277,6 +275,9 @@ async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
             token = page["next_page_token"].as_str().unwrap().to_owned();
         }
         assert_eq!(names, expected, "{owner}");
+
+        let count = format!(">{} locks", expected.len());
+        wait_for_page(proxy, &format!("/locks?owner={owner}"), &format!("{count}.")).await;
     }
 
     let page = wait_for_page(proxy, "/locks?prefix=orders&host=web-1", "Next page").await;

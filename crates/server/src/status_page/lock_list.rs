@@ -101,7 +101,8 @@ async fn fetch(
     let view = OverviewRequest { prefix, owner, host, activity_only: false };
     let mut overview = request.api.overview(view.clone(), request.context()).await?;
 
-    if token.is_empty() {
+    // A browser refreshes until the scan has finished, but a script reads the first page only once.
+    if token.is_empty() && !(overview.unfinished && request.wants_json) {
         // An unfinished scan can still find names that belong on this page.
         let has_more = !overview.unfinished && overview.locks > overview.first.len() as u64;
         let last = overview.first.last().filter(|_| has_more);
