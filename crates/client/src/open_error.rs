@@ -31,7 +31,9 @@ impl OpenError {
         Self {
             text: reason(error),
             tls_problem: causes().find_map(|cause| TlsProblem::of(&cause.to_string())),
-            is_closed_by_server: io_errors.any(|it| it.kind() == io::ErrorKind::ConnectionReset),
+            is_closed_by_server: io_errors.any(|it| {
+                matches!(it.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof)
+            }),
         }
     }
 
