@@ -1,7 +1,7 @@
 //! Tests of what outlasts one request of a wait (`docs/design/protocol/wait-queues.md`, "Split
 //! waits").
 
-use super::multi_key::multi_key_spec;
+use super::multi_key::{multi_key_spec, releases};
 use super::*;
 
 const MARKER: &str = "redlockd:first:";
@@ -85,4 +85,16 @@ async fn the_next_request_takes_over_all_kept_keys_at_once_although_they_have_wa
     let _next = world.start(part(multi_key_spec(&names), 2, MINUTE)).await;
     sleep(Duration::from_secs(9)).await;
     assert!(!rivals.iter().any(PendingAcquire::is_finished));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_request_attempts_no_key_after_an_awaited_one_that_it_has_not_kept() {
+    let world = world(3).await;
+    hold(&world, named("b", spec(300_000))).await;
+    let _head = world.start(named("b", waiting())).await;
+
+    let _next = world.start(part(multi_key_spec(&["a", "b", "c"]), 2, MINUTE)).await;
+    assert_eq!(world.nodes[0].stored("lock:a").len(), 1);
+    assert_eq!(world.coordinator.waiters(&LockName::new("b").unwrap()), 2);
+    assert_eq!(releases(&world), 0, "the request has taken `c` and released it");
 }

@@ -38,11 +38,8 @@ pub struct KeyToLock {
 
 impl KeyToLock {
     /// Returns whether a waiting request leaves this key to any waiters at its proxy.
-    ///
-    /// A retry does not, because it must replace the keys of its earlier attempt together, before
-    /// they are released.
-    pub fn defers_to_waiters(&self, is_retry: bool) -> bool {
-        self.mode == HoldMode::Exclusive && self.slots == 1 && !is_retry
+    pub fn defers_to_waiters(&self) -> bool {
+        self.mode == HoldMode::Exclusive && self.slots == 1
     }
 }
 
