@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest};
+use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest, RenewRequest};
 use serde_json::Value;
 
 use super::status_page::{basic_auth, get_page, http_request, page_url, wait_for_page};
@@ -233,8 +233,15 @@ async fn a_revocation_ends_only_the_chosen_lease() {
 
     // The only reader of the parent is the subtree lock.
     let mode = LockMode::All.into();
-    granted(&mut client, AcquireRequest { subtree: true, mode, ..lease("//a/b", "mover") }).await;
-    assert_contains(&only_form("//a").await.body, &["granted 1 other name", "<bdi>//a/b</bdi>"]);
+    let subtree = AcquireRequest { subtree: true, mode, ..lease("//a/b", "mover") };
+    let lock_id = granted(&mut client, subtree).await.lock_id;
+    // The nodes store the age of a parent's lease only from its first renewal.
+    assert_contains(&only_form("//a").await.body, &["names that this page cannot list"]);
+    client.renew(RenewRequest { lock_id, ttl: seconds(240), ..<_>::default() }).await.unwrap();
+    until("the form to name the subtree lock", async || {
+        only_form("//a").await.body.contains("<bdi>//a/b</bdi>").then_some(())
+    })
+    .await;
 
     granted(&mut client, long_hold("backup", "running")).await;
     let form = only_form("backup").await;
