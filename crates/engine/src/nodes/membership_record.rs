@@ -221,13 +221,21 @@ pub const ANONYMOUS: &str = "anonymous";
 /// must recover before it can vote.
 pub(crate) const STANDBY: &str = "standby";
 
-const FORMAT_TAG: &str = "redlockd/1";
+/// The format tag that this version writes. Version 0.1.0 refuses it, which keeps that version from
+/// dropping the incarnation IDs.
+const FORMAT_TAG: &str = "redlockd/2";
 
-/// The format tag of a membership record that names a node group or has a routing table.
+/// The format tags that this version reads. The next version can write the last one to lock out all
+/// earlier versions.
+const KNOWN_TAGS: [&str; 3] = ["redlockd/1", FORMAT_TAG, "redlockd/3"];
+
+/// Returns the text of a membership record without its format tag.
 ///
-/// Proxies without group support must fail to parse it, or they would serve names that belong to
-/// another group.
-const GROUPS_FORMAT_TAG: &str = "redlockd/2";
+/// Version 0.1.9 rewrites the record of a non-voting node only to set its own tag. A proxy that
+/// counted this as a change would restore the tag, and the two would never stop.
+pub(crate) fn without_tag(record: &str) -> &str {
+    record.split_once(' ').map_or(record, |(_, fields)| fields)
+}
 
 fn list<T: ToString>(entries: &[T]) -> String {
     entries.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
@@ -235,9 +243,7 @@ fn list<T: ToString>(entries: &[T]) -> String {
 
 impl fmt::Display for MembershipRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has_groups = !self.group.is_empty() || !self.routes.is_empty();
-        let tag = if has_groups { GROUPS_FORMAT_TAG } else { FORMAT_TAG };
-        write!(f, "{tag} run_id={}", self.run_id)?;
+        write!(f, "{FORMAT_TAG} run_id={}", self.run_id)?;
 
         if let Some(RecordedRecovery { mark, because, since_ms, seen_ms, ahead_ms }) = &self.joining
         {
@@ -279,12 +285,11 @@ impl fmt::Display for MembershipRecord {
 }
 
 impl MembershipRecord {
-    /// Parses a membership record as stored on a node, in the current or the older format. Returns
-    /// `None` if the text is malformed.
+    /// Parses a membership record as stored on a node. Returns `None` if the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (fields, nodes) = text.split_once(" nodes=")?;
         let (tag, fields) = fields.split_once(' ')?;
-        if tag != FORMAT_TAG && tag != GROUPS_FORMAT_TAG {
+        if !KNOWN_TAGS.contains(&tag) {
             return None;
         }
         let fields = Fields(fields);
@@ -292,7 +297,7 @@ impl MembershipRecord {
         let is_recovering = fields.get("joining").is_some() || fields.get("because").is_some();
         let joining = if is_recovering { Some(RecordedRecovery::parse(fields)?) } else { None };
 
-        // Format 1 has no incarnation IDs. With the zero ID, such nodes agree with each other.
+        // A record of 0.1.0 has no incarnation IDs. With the zero ID, such nodes agree with each other.
         let nodes: Vec<Arc<str>> = nodes.split(',').map(Arc::from).collect();
         let id = match fields.get("id") {
             Some(id) => IncarnationId::parse(id)?,
@@ -371,9 +376,17 @@ mod tests {
     }
 
     #[test]
+    fn each_known_tag_is_read_and_the_second_is_written() {
+        for tag in ["/1", "/2", "/3"] {
+            let record = MembershipRecord::parse(&OLD.replace("/1", tag)).unwrap();
+            assert!(record.to_string().starts_with("redlockd/2 "), "{record}");
+        }
+    }
+
+    #[test]
     fn malformed_records_are_rejected() {
         let too_few_ids = OLD.replace(" nodes", " id=0 seats=0 nodes");
-        for text in ["", "x nodes=a", "redlockd/1 nodes=a", &OLD.replace("/1", "/3"), &too_few_ids]
+        for text in ["", "x nodes=a", "redlockd/1 nodes=a", &OLD.replace("/1", "/4"), &too_few_ids]
         {
             assert_eq!(MembershipRecord::parse(text), None, "{text}");
         }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::membership::MembershipRecordChange;
-use crate::nodes::membership_record::{MembershipRecord, RecordedRecovery, RecoveryReason};
+use crate::nodes::membership_record::{
+    MembershipRecord, RecordedRecovery, RecoveryReason, without_tag,
+};
 
 /// This proxy's part in the recoveries of one node.
 #[derive(Clone, Debug, Default)]
@@ -42,8 +44,7 @@ struct RunningRecovery {
     owned_id: Option<Arc<str>>,
     /// The number of locks read so far from healthy nodes for this node's recovery.
     locks_read: u64,
-    /// Whether the node was found empty. Its record no longer shows that after an eviction, or
-    /// after a proxy older than 0.1.8 has recorded a further restart.
+    /// Whether the node was found empty. Its record no longer shows that after an eviction.
     was_empty: bool,
 }
 
@@ -71,7 +72,7 @@ impl RecoveryState {
     pub(in crate::membership) fn on_read(&mut self, joining: &RecordedRecovery, text: &str) {
         self.running.was_empty |= joining.because == RecoveryReason::Missing;
 
-        let is_own_write = self.last_written.as_deref() == Some(text);
+        let is_own_write = self.last_written.as_deref().map(without_tag) == Some(without_tag(text));
         if is_own_write || (self.is_owned(joining) && !self.is_taken_over(joining)) {
             self.running.owned_id = Some(joining.mark.clone());
         } else {

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::membership::MembershipView;
+use crate::nodes::membership_record::without_tag;
 use crate::quorum::NodeIndex;
 
 const FIELD: &str = " prefixes=";
@@ -192,8 +193,7 @@ impl MembershipView {
 
     /// Returns whether the node's membership record lists this proxy's key prefix as recently used.
     ///
-    /// Also returns `true` if the record lists no prefixes, because older proxies drop the field
-    /// when they write.
+    /// Also returns `true` if the record lists no prefixes, as those of early versions do.
     pub(in crate::membership) fn lists_own_prefix(&self, node: NodeIndex) -> bool {
         let Some(own) = self.own_prefix() else { return true };
         let known = &self.nodes[node];
@@ -205,11 +205,11 @@ impl MembershipView {
     /// Returns whether it is necessary to replace the node's record with the text `new`.
     ///
     /// If only the key prefixes differ, a write is needed only for a voting node that lacks a
-    /// prefix. Older proxies remove the prefixes from the records of non-voting nodes, so old and
-    /// new proxies would keep overwriting each other there.
+    /// prefix. The format tag never causes a write.
     pub(in crate::membership) fn needs_write(&self, node: NodeIndex, new: &str) -> bool {
         let known = &self.nodes[node];
-        if without_prefixes(&known.connection().text) != without_prefixes(new) {
+        let stored = without_tag(&known.connection().text);
+        if without_prefixes(stored) != without_prefixes(without_tag(new)) {
             return true;
         }
         self.is_intact(node) && !known.extras().prefixes.covers(&self.prefixes)
