@@ -54,13 +54,10 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("marker and an unlisted copy", 3, false, |stage| boxed(unlisted_copy(stage))),
         two_prefixes,
         scenario("pruning before a canary", 3, false, |stage| {
-            boxed(pruning_overtakes(stage, stores_canary, Pruner::Current))
+            boxed(pruning_overtakes(stage, stores_canary))
         }),
         scenario("pruning before a marker deletion", 3, false, |stage| {
-            boxed(pruning_overtakes(stage, deletes_marker, Pruner::Current))
-        }),
-        scenario("older pruning before a marker deletion", 3, false, |stage| {
-            boxed(pruning_overtakes(stage, deletes_marker, Pruner::Older))
+            boxed(pruning_overtakes(stage, deletes_marker))
         }),
         scenario(MANY_HOLDS, 1, false, |stage| boxed(many_holds(stage))),
     ]
@@ -312,24 +309,9 @@ fn deletes_marker(op: &Operation) -> bool {
     index_update(op).is_some_and(|members| members.ends_with("clear"))
 }
 
-enum Pruner {
-    Current,
-    /// A 0.1.7 proxy, which knows no canary and leaves a marker that outlasts the hold unchanged.
-    Older,
-}
-
-/// The writes of [`Pruner::Older`]: it removes the members of all holds, and then the expired ones.
-const OLDER_PRUNING: &str = "\
-    for _, member in ipairs(redis.call('ZRANGE', 'redlockd:holds', '(0', '+inf', 'BYSCORE')) do \
-        if member ~= 'overflow' then \
-            redis.call('ZREM', 'redlockd:holds', member) \
-        end \
-    end \
-    return redis.call('ZREMRANGEBYSCORE', 'redlockd:holds', '-inf', redis.call('TIME')[1] .. '000')";
-
 /// Delays one `step` of proxy 1's deletion of the marker, while proxy 0 releases a hold that node 2
-/// keeps, and `pruner` prunes it.
-async fn pruning_overtakes(stage: ScenarioDriver, step: OpFilter, pruner: Pruner) {
+/// keeps, and prunes it.
+async fn pruning_overtakes(stage: ScenarioDriver, step: OpFilter) {
     stage.wait_for_voters(0, 3).await;
     set_filter(&stage, &[2], Some(is_hold_traffic));
     prune_another_hold(&stage, 0).await;
@@ -344,17 +326,9 @@ async fn pruning_overtakes(stage: ScenarioDriver, step: OpFilter, pruner: Pruner
     stage.drop_requests(0, &[2], Some(is_hold_traffic));
     stage.release(0, &id).await;
     stage.wait(100).await;
-    match pruner {
-        Pruner::Current => {
-            let pruning = start_pruning(&stage);
-            stage.wait(500).await;
-            pruning.abort();
-        }
-        Pruner::Older => {
-            eval(&stage, 0, OLDER_PRUNING);
-            eval(&stage, 1, OLDER_PRUNING);
-        }
-    }
+    let pruning = start_pruning(&stage);
+    stage.wait(500).await;
+    pruning.abort();
     stage.require("a pruned hold", has_members(&stage, 0));
 
     stage.stall_requests(1, &[0, 1, 2], None);

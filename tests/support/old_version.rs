@@ -7,28 +7,6 @@ pub fn program() -> PathBuf {
     std::env::var_os("OLD").expect("OLD must name the old binary; run make prove-upgrade").into()
 }
 
-/// Returns whether this is the first version, which has only exclusive locks and no resync.
-pub fn is_first() -> bool {
-    std::env::var("OLD_COMMIT")
-        .expect("OLD_COMMIT must be set; run make prove-upgrade")
-        .starts_with("362faa5")
-}
-
-/// Returns whether the old version has long holds.
-pub fn has_holds() -> bool {
-    !is_first() && !std::env::var("OLD_COMMIT").unwrap().starts_with("04e3ea4")
-}
-
-/// Returns whether the old version accepts Redis Cluster URLs.
-pub fn has_cluster_urls() -> bool {
-    has_holds() && !std::env::var("OLD_COMMIT").unwrap().starts_with("ad4384d")
-}
-
-/// Returns whether the old version has `nodes.on_data_loss`.
-pub fn has_data_loss_policy() -> bool {
-    has_cluster_urls() && !std::env::var("OLD_COMMIT").unwrap().starts_with("0d6f4e7")
-}
-
 /// Returns the ACL rules of the user `proxy` that the old version documented: for a lock node, for
 /// the designated counter, and the additions for a lock node with the quorum counter.
 pub fn documented_acls() -> [String; 3] {

@@ -8,7 +8,6 @@ from harness import REPO, CommandError, SandboxTest, code_block, create_certific
 from . import manifests
 from .manifests import Document, only
 
-RELEASE_0_1_4 = "dbe9e5da"
 RELEASE_0_1_9 = "89fb42d0"
 
 
@@ -71,7 +70,7 @@ class ControlPlane(SandboxTest):
 
     def test_manifests(self) -> None:
         # The checks share the API server, which is slow to start.
-        for check in [self.check_chart, self.check_upgrade, self.check_drain, self.check_added_volumes]:
+        for check in [self.check_chart, self.check_drain, self.check_added_volumes]:
             with self.subTest(check.__name__):
                 check()
 
@@ -99,21 +98,6 @@ class ControlPlane(SandboxTest):
         run("git", "-C", REPO, "archive", f"--prefix={commit}/", "--output", archive, commit, "deploy")
         run("tar", "-xf", archive, "-C", self.directory)
         self.kubectl("apply", "-k", self.directory / commit / "deploy/kubernetes-small")
-
-    def check_upgrade(self) -> None:
-        self.apply_old_overlay(RELEASE_0_1_4)
-
-        old_objects = {name: self.get(name) for name in ["deployment/redlockd", "configmap/redlockd"]}
-        for mode in [[], ["--server-side", "--force-conflicts"]]:
-            self.assertRaisesRegex(CommandError, "immutable", self.kubectl, "apply", "-k", manifests.SMALL, *mode)
-            self.assertEqual({name: self.get(name) for name in old_objects}, old_objects)
-
-        self.kubectl("delete", *old_objects)
-        self.kubectl("delete", "statefulset,service,poddisruptionbudget,networkpolicy", "redis")
-        self.kubectl("apply", "-k", manifests.SMALL)
-        (volume,) = self.get("deployment/redlockd")["spec"]["template"]["spec"]["volumes"]
-        config = self.get(f"configmap/{volume['configMap']['name']}")["data"]["redlockd.toml"]
-        self.assertIn("redlockd-redis-0", config)
 
     def check_drain(self) -> None:
         self.start("kube-scheduler", f"--kubeconfig={self.kubeconfig}", "--secure-port=0", "--leader-elect=false")

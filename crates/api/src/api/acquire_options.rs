@@ -123,17 +123,16 @@ fn takes_over(message: &proto::AcquireRequest) -> Result<bool, InvalidField> {
 /// Expands a lock ID into the entries for each lock name that it covers, for deadlock detection.
 fn holds(id: &LockId) -> Vec<HeldLease> {
     match id.parts() {
-        Some(parts) => parts.iter().flat_map(held_leases).collect(),
-        None => held_leases(id).collect(),
+        Some(parts) => parts.iter().map(held_lease).collect(),
+        None => vec![held_lease(id)],
     }
 }
 
-/// Lists a lease under both of its IDs. Proxies before 0.1.9 verify only the first, which an
-/// adoption changes.
-fn held_leases(id: &LockId) -> impl Iterator<Item = HeldLease> {
+/// Identifies a lease by the ID that an adoption does not change.
+fn held_lease(id: &LockId) -> HeldLease {
     let value = id.value.as_str().as_bytes();
-    let ids = std::iter::once(lease_id(value)).chain(lasting_lease_id(value));
-    ids.map(|lease| HeldLease { lease, name: id.name.clone(), mode: id.mode })
+    let lease = lasting_lease_id(value).unwrap_or_else(|| lease_id(value));
+    HeldLease { lease, name: id.name.clone(), mode: id.mode }
 }
 
 /// Validates the `hold_for`, `waited`, `further_wait` and `abandon` fields of an acquire request.

@@ -55,10 +55,8 @@ impl Api {
 
 /// Returns where an unordered `List` request continues, or `None` if the listing is sorted.
 ///
-/// Decodes the position from the page token, and clears that token in the request.
-///
-/// Older proxies ignore `unordered`. If such a proxy served the first page, the remaining pages are
-/// sorted too.
+/// Decodes the position from the page token, and clears that token in the request. The token of
+/// a sorted listing continues that listing.
 fn take_unordered_position(
     message: &mut proto::ListRequest,
 ) -> Result<Option<ListingPosition>, ApiError> {

@@ -136,7 +136,7 @@ fn proto_waiter(
     waiter: &ReportedWaiter,
     visibility: Option<&PermissionSet>,
 ) -> proto::Waiter {
-    // A lease has one entry for each of its IDs.
+    // Version 0.1.9 reports each lease under two IDs.
     let leases = waiter.holds.chunk_by(|one, other| one.name == other.name);
     let holds = leases.map(|entries| display_name(&entries[0].name));
     proto::Waiter {

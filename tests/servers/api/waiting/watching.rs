@@ -252,10 +252,6 @@ async fn watch_omits_the_locks_of_other_databases() {
         assert_eq!(std_duration(event.ttl), Duration::from_secs(LONG_TTL_SECONDS));
         fixture.release(&held).await;
         events.expect_event(Kind::Released, "own").await;
-
-        let of_older_proxy = "granted\n0123456789abcdef\n60000\nann\nlock:unmarked";
-        fixture.cluster.nodes[0].cli(&["PUBLISH", "redlockd:watch:0", of_older_proxy]);
-        events.expect_event(Kind::Granted, "unmarked").await;
     }
 }
 

@@ -6,17 +6,13 @@ use super::*;
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn machines_with_both_versions_run_each_period_once() {
     let program = old_version::program();
-    let help = Command::new(&program).args(["run", "--help"]).output().unwrap();
-    if !CommandOutput::from(help).stdout.contains("--once-per") {
-        return println!("skipped: the old version has no calendar periods");
-    }
 
     for has_old_proxy in [true, false] {
         // The proxy initialises the nodes, so that its own version writes the first records.
         let cluster = Deployment::nodes(3).patient().without_bootstrap();
         let mut builder = cluster.proxy().flags(&BOOTSTRAP_NOW);
         if has_old_proxy {
-            builder = builder.program(&program).flags(&["--fencing-counter", "quorum"]);
+            builder = builder.program(&program);
         }
         let proxy = builder.start().await;
 

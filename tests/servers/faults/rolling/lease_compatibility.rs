@@ -12,7 +12,7 @@ use redlockd::proto::{
     revoke_response,
 };
 
-use super::upgrade::{QUORUM_COUNTER, empty_cluster};
+use super::upgrade::empty_cluster;
 use crate::api::session::client::RawSession;
 use crate::support::*;
 
@@ -151,7 +151,7 @@ impl MixedVersions {
 /// Starts three nodes and a proxy of the old version, which writes their first records.
 async fn start_old() -> Deployment {
     let cluster = empty_cluster(Deployment::nodes(3));
-    let builder = cluster.proxy().program(&old_version::program()).flags(&QUORUM_COUNTER);
+    let builder = cluster.proxy().program(&old_version::program());
 
     let proxy = builder.spawn().await;
     proxy.ready().await;
@@ -230,21 +230,9 @@ async fn serve_every_type(
     }
 }
 
-/// Returns whether the old version predates the lock types, and prints a note if so.
-fn is_skipped() -> bool {
-    if old_version::is_first() {
-        println!("skipped: the first version has only exclusive locks");
-    }
-    old_version::is_first()
-}
-
 #[tokio::test]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn leases_of_every_type_renew_and_release_at_the_other_version() {
-    if is_skipped() {
-        return;
-    }
-
     let versions = MixedVersions::start().await;
     for (tag, from, to) in versions.directions() {
         serve_every_type(&versions, tag, Change::None, [from, from, to]).await;
@@ -265,10 +253,6 @@ async fn leases_of_every_type_renew_and_release_at_the_other_version() {
 #[tokio::test]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn revoked_leases_are_released_at_the_other_version() {
-    if is_skipped() {
-        return;
-    }
-
     let versions = MixedVersions::start().await;
     for (tag, from, to) in versions.directions() {
         for (order, revoking, releasing) in [("a", from, to), ("b", to, to), ("c", to, from)] {
@@ -316,10 +300,6 @@ async fn revoked_leases_are_released_at_the_other_version() {
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn a_minimum_hold_applies_at_both_versions() {
     const KEEP_FOR: std::time::Duration = std::time::Duration::from_secs(1);
-    if is_skipped() {
-        return;
-    }
-
     let versions = MixedVersions::start().await;
     for (tag, from, to) in versions.directions() {
         let allows_hold = |lock: &LockType| lock.request.mode() == LockMode::Unspecified;
@@ -357,10 +337,6 @@ async fn a_minimum_hold_applies_at_both_versions() {
 #[tokio::test]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn a_long_hold_survives_the_upgrade() {
-    if !old_version::has_holds() {
-        return println!("skipped: the old version has no long holds");
-    }
-
     let mut versions = MixedVersions::start().await;
     for (tag, from, to) in versions.directions() {
         assert_eq!(
@@ -450,10 +426,6 @@ async fn commands_per_cycle(
 #[tokio::test]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn an_uncontended_cycle_needs_no_more_commands_than_before() {
-    if is_skipped() {
-        return;
-    }
-
     // Separate clusters keep one proxy's periodic commands out of the other's counts.
     let old = start_old().await;
     let new = Deployment::nodes(3).patient().start().await;

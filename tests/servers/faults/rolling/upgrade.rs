@@ -25,11 +25,7 @@ fn proxy_url(server: &Redis) -> String {
     format!("redis://proxy:password@{}", server.address())
 }
 
-/// Selects the quorum counter, because the first versions have no default counter.
-pub const QUORUM_COUNTER: [&str; 2] = ["--fencing-counter", "quorum"];
-
-/// Returns a cluster whose first proxy writes the records, because the first version has no
-/// `bootstrap` command. Explicit node names are the same in every version.
+/// Returns a cluster whose first proxy writes the records.
 pub fn empty_cluster(builder: DeploymentBuilder) -> Cluster {
     builder.patient().named_nodes().flags(&BOOTSTRAP_NOW).without_bootstrap()
 }
@@ -46,7 +42,7 @@ impl RollingDeployment {
                 cluster.counter_server = Some(start_server(counter_rules));
                 builder.counter_url(&proxy_url(cluster.counter()))
             }
-            CounterType::Quorum => builder.flags(&QUORUM_COUNTER),
+            CounterType::Quorum => builder,
         };
 
         let mut proxies = Vec::new();
@@ -80,11 +76,8 @@ async fn upgrade(counter: CounterType, acls: [&str; 2]) {
     let load = SteadyLoad::start(&deployment.proxies, &deployment.record, rolls_and_pace().1).await;
     deployment.wait_for_cycles(Instant::now()).await;
 
-    let old_can_resync = !old_version::is_first();
     for index in 0..PROXIES {
-        if old_can_resync {
-            deployment.resync_node(index, &load).await;
-        }
+        deployment.resync_node(index, &load).await;
         deployment.proxies[index].program = PROGRAM.into();
         deployment.restart_proxy(index).await;
         load.assert_leases_held().await;
@@ -97,10 +90,7 @@ async fn upgrade(counter: CounterType, acls: [&str; 2]) {
         deployment.restart_proxy(index).await;
     }
 
-    // A node that only old proxies have recovered gets the ID at the next upgrade.
-    if old_can_resync {
-        deployment.resync_node(0, &load).await;
-    }
+    deployment.resync_node(0, &load).await;
     deployment.proxies[0].program = PROGRAM.into();
     deployment.restart_proxy(0).await;
     assert_eq!(deployment.cluster.wait_for_id().await, id);
@@ -109,7 +99,7 @@ async fn upgrade(counter: CounterType, acls: [&str; 2]) {
     load.assert_leases_moved();
     load.end().await;
     deployment.cluster.wait_for_no_keys().await;
-    deployment.assert_no_violations(if old_can_resync { 3 * PROXIES + 3 } else { 2 * PROXIES + 2 });
+    deployment.assert_no_violations(3 * PROXIES + 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,7 +127,7 @@ async fn the_documented_acls_suffice_with_the_quorum_counter() {
 async fn an_old_proxy_respects_a_lease_that_survives_a_resumption() {
     let mut cluster = empty_cluster(Deployment::on(vec![Redis::start(&ALWAYS_FSYNC)]));
     let new = cluster.proxy().flags(&RESUME).start().await;
-    let old = cluster.proxy().program(&old_version::program()).flags(&QUORUM_COUNTER).spawn().await;
+    let old = cluster.proxy().program(&old_version::program()).spawn().await;
     old.ready().await;
 
     let request = redlockd::proto::AcquireRequest { ttl: seconds(300), ..request_for("job") };
@@ -159,10 +149,6 @@ async fn an_old_proxy_respects_a_lease_that_survives_a_resumption() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn an_old_proxy_respects_a_lease_during_lossless_failovers() {
-    if !old_version::has_cluster_urls() {
-        return println!("skipped: the old version has no Redis Cluster URLs");
-    }
-
     let cluster = RedisCluster::start(None, 3, 1, |_| Vec::new()).unwrap();
     let builder = Proxy::builder().urls(&[cluster.url()]).patient().flags(&BOOTSTRAP_NOW);
     let new = builder.spawn().await;

@@ -39,10 +39,6 @@ async fn lose_all_data(cluster: &mut Cluster, proxies: [&Proxy; 2]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn both_versions_follow_the_policy_through_a_data_loss_and_a_rollback() {
-    if !old_version::has_data_loss_policy() {
-        return println!("skipped: the old version has no data loss policy");
-    }
-
     for nodes in [1, 3] {
         let mut cluster = Deployment::nodes(nodes).patient().bootstrap().await;
         let old_builder = cluster.proxy().program(&old_version::program());

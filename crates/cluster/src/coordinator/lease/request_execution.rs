@@ -7,16 +7,15 @@ use std::time::Duration;
 
 use redlock_types::text::format_exact_duration;
 use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity, ceil_millis};
-use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
+use redlockd_engine::lease::{HoldMode, Ttl};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::lease_machine::{
     KeyStateMachine, LeaseOperation, Loss, Outcome, ReleasedBy, Verdict,
 };
-use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 
 use super::key_operation_driver::{KeyNodeGroups, KeyOperationDriver};
-use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome, adoption_request_hash};
+use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum, operation_log};
 use crate::metrics::{LossReason, RenewalOutcome};
@@ -378,9 +377,6 @@ impl RunningLeaseRequest {
         metrics.lease_lost(match loss {
             Loss::Revoked => LossReason::Revoked,
             Loss::Adopted => LossReason::Adopted,
-            Loss::Missing if self.keys().any(|key| is_adopted_by_older_proxy(key)) => {
-                LossReason::Adopted
-            }
             Loss::Missing => LossReason::NotHeldByQuorum,
         });
     }
@@ -406,24 +402,6 @@ fn ends_lease(key: &KeyOperationDriver) -> bool {
     key.inspect(|machine| machine.operation().ends_lease())
 }
 
-/// Returns the value that a node stores instead of the caller's, if it is a valid lock value.
-fn other_value(reply: &Reply) -> Option<LockValue> {
-    let Reply::Other(stored) = reply else { return None };
-    let text = std::str::from_utf8(stored.value.as_deref()?).ok()?;
-    LockValue::parse(text)
-}
-
 fn is_shared(key: &KeyOperationDriver) -> bool {
     key.inspect(KeyStateMachine::verdict).is_some_and(|verdict| verdict.is_shared)
-}
-
-/// Returns whether an older proxy version has moved the lease to a new lock ID.
-///
-/// Those versions replace the secret in the lock value. Without this check, the lease would appear
-/// to be missing.
-fn is_adopted_by_older_proxy(key: &KeyOperationDriver) -> bool {
-    let request = adoption_request_hash(&key.id.value);
-    key.inspect(|machine| {
-        machine.replies().filter_map(other_value).any(|value| value.is_for_request(request))
-    })
 }
