@@ -211,10 +211,6 @@ pub struct AdmissionControl {
     activity: Activity,
     /// Number of admitted requests in flight, including waiting acquires.
     in_flight: AtomicUsize,
-    /// Number of callers with at least one request in flight.
-    ///
-    /// Acquire requests that can wait for a lock do not count.
-    active_callers: AtomicUsize,
     started: Instant,
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
@@ -241,13 +237,6 @@ fn has_capacity(bound: usize, in_use: usize, own: usize) -> bool {
     in_use < bound || (in_use < bound + bound / 3 && own < (bound / 64).max(1))
 }
 
-/// Returns whether a caller has at most a quarter of the average number of requests in flight.
-///
-/// The caller has `own` requests in flight, out of `all` requests from `callers` callers.
-fn is_low_volume(own: usize, all: usize, callers: usize) -> bool {
-    own * callers * 4 <= all
-}
-
 /// One unit of a limited resource, returned to its pool on drop.
 pub struct Permit {
     admission: Arc<AdmissionControl>,
@@ -260,10 +249,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let pool = self.pool;
         self.admission.in_use[pool].fetch_sub(1, Ordering::Relaxed);
-        let was_last = self.caller.state.in_use[pool].fetch_sub(1, Ordering::Relaxed) == 1;
-        if was_last && pool == LimitedResource::Requests as usize {
-            self.admission.active_callers.fetch_sub(1, Ordering::Relaxed);
-        }
+        self.caller.state.in_use[pool].fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -320,21 +306,6 @@ impl RequestGuard {
                 Err(full)
             }
         }
-    }
-
-    /// Returns whether this request's caller has far fewer requests in flight than the average
-    /// caller.
-    pub fn is_low_volume(&self) -> bool {
-        let Some(permit) = &self.permit else { return false };
-        let requests = LimitedResource::Requests as usize;
-        if permit.pool != requests {
-            return false;
-        }
-
-        let own = permit.caller.state.in_use[requests].load(Ordering::Relaxed);
-        let all = self.admission.in_use[requests].load(Ordering::Relaxed);
-        let callers = self.admission.active_callers.load(Ordering::Relaxed);
-        is_low_volume(own, all, callers)
     }
 
     /// Attaches the trace in which the request's span is recorded.
@@ -408,7 +379,6 @@ impl AdmissionControl {
             callers: Mutex::default(),
             activity: Activity::new(env.now()),
             in_flight: AtomicUsize::new(0),
-            active_callers: AtomicUsize::new(0),
             started: env.now(),
             env,
             metrics,
@@ -465,9 +435,6 @@ impl AdmissionControl {
         let bound = self.bounds[index];
         let in_use = self.in_use[index].fetch_add(1, Ordering::Relaxed);
         let own = caller.state.in_use[index].fetch_add(1, Ordering::Relaxed);
-        if own == 0 && index == LimitedResource::Requests as usize {
-            self.active_callers.fetch_add(1, Ordering::Relaxed);
-        }
 
         // If a check fails, dropping the permit restores the counters.
         let permit = Permit { admission: self.clone(), caller: caller.clone(), pool: index };
@@ -584,17 +551,6 @@ mod tests {
         assert!(
             admitted(Rpc::Release) && admitted(Rpc::Renew) && admitted(Rpc::Adopt),
             "operations on held leases are not rate-limited"
-        );
-    }
-
-    #[test]
-    fn only_callers_far_below_average_are_low_volume() {
-        assert!(is_low_volume(1, 101, 2) && is_low_volume(2, 1_000, 10));
-        assert!(
-            !is_low_volume(1, 1, 1)
-                && !is_low_volume(1, 64, 64)
-                && !is_low_volume(100, 101, 2)
-                && !is_low_volume(1, 4, 2)
         );
     }
 

@@ -68,7 +68,10 @@ impl NodeGroupRouter {
         run.status(verdict, received)
     }
 
-    /// Downgrades an exclusive lease to shared.
+    /// Downgrades an exclusive lease to shared, keeping its fencing token.
+    ///
+    /// The change is atomic on each node, so no writer can acquire the lock in between. A partly
+    /// applied downgrade can be retried.
     pub async fn downgrade(
         &self,
         id: &LockId,
@@ -86,6 +89,8 @@ impl NodeGroupRouter {
     }
 
     /// Moves a lease to a new lock ID, after which the old ID has no effect.
+    ///
+    /// A failure deletes nothing, so the holder keeps its previous validity.
     pub async fn adopt(
         &self,
         adoption: &mut LeaseAdoption,
@@ -108,6 +113,9 @@ impl NodeGroupRouter {
     }
 
     /// Releases a lease when its session ends, but lets a revoked lease expire.
+    ///
+    /// The client might have moved to another session. If the lease was revoked before it could be
+    /// adopted there, the client might still rely on it.
     pub async fn release_unless_revoked(&self, id: &LockId) -> Result<ReleaseOutcome, NoQuorum> {
         let (run, verdict) =
             self.run(id, LeaseRequest::Release(ReleasedBy::Session, Duration::ZERO)).await?;

@@ -467,14 +467,6 @@ impl Operation {
         }
     }
 
-    /// Builds the operation that revokes a lease, so that it expires without further renewals.
-    pub fn revoke(mode: HoldMode, key: Key, old: LockValue, new: LockValue) -> Self {
-        match mode {
-            HoldMode::Exclusive => Self::Revoke { key, old, new },
-            HoldMode::Shared => Self::ReplaceShared { key, old, new, ttl: None },
-        }
-    }
-
     /// Builds the operation that checks whether a node still holds a lease.
     pub fn check(mode: HoldMode, key: Key, value: LockValue) -> Self {
         match mode {

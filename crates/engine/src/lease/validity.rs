@@ -83,12 +83,6 @@ impl Validity {
     pub fn as_duration(self) -> Duration {
         Duration::from_millis(self.ms)
     }
-
-    /// Returns the validity that remains once `later` has passed, or `None` if less than 1 ms
-    /// remains.
-    pub fn after(self, later: Duration) -> Option<Self> {
-        Self::from_millis(self.ms.saturating_sub(ceil_millis(later)))
-    }
 }
 
 /// The time that a request has taken so far, on the proxy's monotonic clock.

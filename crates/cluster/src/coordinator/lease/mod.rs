@@ -12,7 +12,6 @@ use redlockd_engine::lease::validity::{Validity, ceil_millis};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::lease_machine::ReleasedBy;
-use tokio::time::Instant;
 
 use crate::coordinator::acquire::request::{LeaseRequestContext, digest};
 use crate::coordinator::history::LeaseEvent;
@@ -102,11 +101,6 @@ impl LeaseAdoption {
 }
 
 impl Coordinator {
-    /// Checks whether a quorum still holds a lease, and for how long.
-    pub async fn check(&self, id: &LockId, received: Instant) -> Result<LeaseStatus, NoQuorum> {
-        self.shared().extend_or_check(id, LeaseRequest::Check, received.into()).await
-    }
-
     /// Renews a lease so that it lasts for `ttl` from now.
     pub async fn renew(
         self: &Arc<Self>,
@@ -114,35 +108,9 @@ impl Coordinator {
         ttl: Ttl,
         context: impl Into<LeaseRequestContext>,
     ) -> Result<LeaseStatus, NoQuorum> {
-        self.extend_or_check(id, LeaseRequest::Renew(ttl), context.into()).await
-    }
-
-    /// Downgrades an exclusive lease to shared, keeping its fencing token.
-    ///
-    /// The change is atomic on each node, so no writer can acquire the lock in between. A partly
-    /// applied downgrade can be retried.
-    pub async fn downgrade(
-        self: &Arc<Self>,
-        id: &LockId,
-        ttl: Ttl,
-        context: impl Into<LeaseRequestContext>,
-    ) -> Result<LeaseStatus, NoQuorum> {
-        self.extend_or_check(id, LeaseRequest::Downgrade(ttl), context.into()).await
-    }
-
-    /// Moves a lease to a new lock ID, after which the old ID has no effect.
-    ///
-    /// A failure deletes nothing, so the holder keeps its previous validity.
-    pub async fn adopt(
-        self: &Arc<Self>,
-        adoption: &mut LeaseAdoption,
-        context: impl Into<LeaseRequestContext>,
-    ) -> Result<LeaseStatus, NoQuorum> {
         let context = context.into();
-        let run = self.start(&adoption.old, LeaseRequest::Adopt(adoption), context.is_half);
-        let verdict = run.verdict().await;
-        adoption.update_mode(&run);
-        run.status(verdict, context.received)
+        let run = self.start(id, LeaseRequest::Renew(ttl), context.is_half);
+        run.status(run.verdict().await, context.received)
     }
 
     /// Generates the new lock ID that the lease `old` will be moved to. A retry must use a higher
@@ -189,18 +157,6 @@ impl Coordinator {
         run.release_outcome(run.verdict().await)
     }
 
-    /// Releases a lease when its session ends, but lets a revoked lease expire.
-    ///
-    /// The client might have moved to another session. If the lease was revoked before it could be
-    /// adopted there, the client might still rely on it.
-    pub async fn release_unless_revoked(
-        self: &Arc<Self>,
-        id: &LockId,
-    ) -> Result<ReleaseOutcome, NoQuorum> {
-        let run = self.start(id, LeaseRequest::Release(ReleasedBy::Session, Duration::ZERO), false);
-        run.release_outcome(run.verdict().await)
-    }
-
     /// Releases a lease that was never delivered to a client, without waiting for replies. Keys
     /// that cannot be deleted expire with their TTL.
     pub fn release_undelivered(self: &Arc<Self>, id: &LockId) {
@@ -218,16 +174,6 @@ impl Coordinator {
             is_migrating,
             ..KeyNodeGroups::only(self)
         })
-    }
-
-    async fn extend_or_check(
-        self: &Arc<Self>,
-        id: &LockId,
-        request: LeaseRequest<'_>,
-        context: LeaseRequestContext,
-    ) -> Result<LeaseStatus, NoQuorum> {
-        let run = self.start(id, request, context.is_half);
-        run.status(run.verdict().await, context.received)
     }
 
     /// Returns a random substitute for the number of consecutive handovers of an uncached lease.

@@ -200,7 +200,7 @@ impl NodeLink {
         }
 
         loop {
-            self.queue.wait_for_len(1).await;
+            self.queue.wait_for_entry().await;
             // Let the other ready tasks add their operations to this batch.
             tokio::task::yield_now().await;
 

@@ -10,11 +10,10 @@ use super::resp::{RespReply, RespValue};
 use crate::node::{ConnectionError, ServerInfo, ServerSettings};
 
 /// The Redis settings that the proxy reads with `CONFIG GET` when it connects to a server.
-pub(in crate::node) const SETTINGS: [&str; 7] = [
+pub(in crate::node) const SETTINGS: [&str; 6] = [
     "maxmemory-policy",
     "appendonly",
     "appendfsync",
-    "no-appendfsync-on-rewrite",
     "save",
     "stop-writes-on-bgsave-error",
     "repl-backlog-ttl",
@@ -111,7 +110,6 @@ pub(in crate::node) fn settings(
         eviction: next(),
         append_only: next(),
         fsync: next(),
-        no_fsync_on_rewrite: next(),
         save: next(),
         stop_writes_on_bgsave_error: next(),
     };

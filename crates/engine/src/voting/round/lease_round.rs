@@ -130,28 +130,6 @@ impl LeaseRound {
         })
     }
 
-    /// Returns whether any node stores a lock value that is not this lease's and that satisfies
-    /// `matches`.
-    pub fn any_other_value(&self, matches: impl Fn(&[u8]) -> bool) -> bool {
-        self.replies.replies().any(|reply| match reply {
-            Some(Reply::Other(stored)) => stored.value.as_deref().is_some_and(&matches),
-            _ => false,
-        })
-    }
-
-    /// Returns the milliseconds for which another value still occupies the lock's key.
-    ///
-    /// Only values that satisfy `matches` count. Returns `None` unless a quorum stores such a
-    /// value. The lock cannot be acquired during that time.
-    pub fn other_value_left_ms(&self, matches: impl Fn(&[u8]) -> bool) -> Option<u64> {
-        self.replies.quorum_value(|reply| match reply {
-            Some(Reply::Other(stored)) if stored.value.as_deref().is_some_and(&matches) => {
-                stored.left_ms
-            }
-            _ => None,
-        })
-    }
-
     /// Returns a human-readable description of each node's reply, in node order.
     pub fn report(&self) -> Vec<String> {
         report(&self.replies)
