@@ -14,7 +14,6 @@
 -- only one line, it keeps the stored reason, or copies it from the previous value's metadata.
 --
 -- For a renewal, d also stores the TTL under the note's key plus `:renewed`, with the same expiry.
--- Older proxies would display a new field in the note itself as part of another field.
 --
 -- This is a script because another proxy could write between the read and the write. Safe to
 -- repeat.

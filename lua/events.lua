@@ -9,7 +9,7 @@
 -- TTL in ms, the owner label and the key.
 --
 -- All databases of a server share these channels. The TTL therefore starts with a plus sign and as
--- many zeros as the database's number. Older proxies accept that, but would reject a sixth line.
+-- many zeros as the database's number.
 --
 -- A proxy that subscribes to any `redlockd:wake:{n}` also subscribes to `redlockd:waiters`. A
 -- release is then published on its wake channel as `sender.lease_id key`. The lease ID identifies
@@ -17,7 +17,7 @@
 -- PUBLISH permission only delays them.
 --
 -- If a retry has acquired the lease, its release or handover first publishes `retry:request.attempt`
--- there. Older proxies skip that message, because it has no space.
+-- there. Unlike a wake-up, that message has no space.
 --
 -- This is part of the script so that events are published in the order in which they happen.
 -- Repeating an operation may publish its event again.

@@ -92,7 +92,9 @@ impl CommandTransport for CannedConnection {
         outgoing.clear();
         write(&mut outgoing);
         let (mut answers, mut rest) = (Vec::with_capacity(commands), &*self.reply);
-        while let Some((answer, length)) = resp::read(rest).map_err(ConnectionError::Closed)? {
+        while let Some((answer, length)) =
+            resp::read(rest).map_err(|why| ConnectionError::Closed(why.into()))?
+        {
             answers.push(answer);
             rest = &rest[length..];
         }

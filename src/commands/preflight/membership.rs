@@ -210,7 +210,9 @@ fn marker(
 
     match view.vote_status(node, NOW) {
         // A block can end by itself, so it must not prevent a start.
-        status @ VoteStatus::Foreign(_) if view.blocked_message(node).is_none() => {
+        status @ (VoteStatus::Standby(_) | VoteStatus::Foreign(_))
+            if view.blocked_message(node).is_none() =>
+        {
             MembershipStatus::Foreign(status.reason("NODE"))
         }
         VoteStatus::Votes

@@ -87,7 +87,7 @@ fn adapt(
 ) -> bool {
     let scheme = if node.address.is_encrypted() { "rediss" } else { "redis" };
     let step = node.failure.map(|failure| failure.step);
-    let is_login_refused = node.failure.is_some_and(|failure| failure.is_login_refused);
+    let is_login_refused = node.failure.is_some_and(ConnectionFailure::is_login_refused);
 
     match (finding.name, node.address.topology(), node.problem()) {
         ("replicas", Some(_), _) => return false,

@@ -1,6 +1,8 @@
 //! Tests the retries of a caller that does not wait (`docs/design/protocol/leases.md`,
 //! "Split votes").
 
+use redlockd_cluster::coordinator::NoQuorumCause;
+
 use super::*;
 
 fn sets(world: &TestCluster) -> Vec<usize> {
@@ -41,7 +43,7 @@ async fn a_vote_that_stays_split_is_an_error() {
         let start = Instant::now();
         let failure = world.acquire(AcquireRequest { wait, ..spec(10_000) }).await.err().unwrap();
         assert!(
-            matches!(&failure, AcquireError::NoQuorum(error) if error.is_split_vote()),
+            matches!(&failure, AcquireError::NoQuorum(error) if error.cause == NoQuorumCause::SplitVote),
             "{failure:?}"
         );
         assert!(ms_since(start) < 1_000);

@@ -54,7 +54,9 @@ async fn assert_all_calls_fail(cluster: &RedisCluster, expected: &str, fault: im
     fault();
     for (kind, connection) in connections {
         match connection.execute(&[&operation(kind, 9)], BatchRoundTripLimit::RoundTrips).await {
-            Err(ConnectionError::Closed(why)) => assert!(why.contains(expected), "{kind}: {why}"),
+            Err(ConnectionError::Closed(why)) => {
+                assert!(why.message.contains(expected), "{kind}: {why}")
+            }
             other => panic!("{kind}: {other:?}"),
         }
     }

@@ -69,7 +69,7 @@ async fn lost_announcement(stage: ScenarioDriver) {
     require_rollout(&stage).await;
 }
 
-/// Lets the announcement of an older proxy expire, which cannot write to a full server.
+/// Lets the announcement of a replaced proxy expire, which cannot write to a full server.
 async fn full_server(stage: ScenarioDriver) {
     start_rollout(&stage, 1_000).await;
     stage.set_out_of_memory(0, true);

@@ -80,7 +80,7 @@ impl RedisHost {
             let run_id = run_id(number, 1);
             let max_ttl_ms = max_ttl.as_millis();
 
-            // Write the membership record as a format 1 proxy would have left it.
+            // Write the membership record as version 0.1.0 would have left it.
             let kind = counter.as_str();
             let nodes = nodes.join(",");
             let (head, group) =

@@ -192,8 +192,7 @@ fn hold_for(
         );
     };
     if message.mode != i32::from(proto::LockMode::Hold) {
-        let problem = "`hold_for` requires `mode` to be LOCK_MODE_HOLD (4); \
-            otherwise an older proxy would silently ignore `hold_for`";
+        let problem = "`hold_for` requires `mode` to be LOCK_MODE_HOLD (4)";
         return Err(invalid_field("mode", problem));
     }
     if message.subtree || !message.more_names.is_empty() {

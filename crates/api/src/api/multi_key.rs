@@ -47,8 +47,7 @@ pub(super) fn keys(
 
 /// Checks that `mode` and `slots` are compatible with `subtree` and `more_names`.
 ///
-/// An exclusive request with these fields must use `LOCK_MODE_ALL`, so that old proxies reject it.
-/// They would otherwise ignore the unknown fields and lock only `name`.
+/// An exclusive request with these fields must use `LOCK_MODE_ALL`.
 fn check_mode(
     message: &proto::AcquireRequest,
     mode: HoldMode,
@@ -76,10 +75,7 @@ fn check_mode(
     if is_multi_key && !is_all && mode == HoldMode::Exclusive {
         return Err(invalid_field(
             "mode",
-            format!(
-                "set `mode` to LOCK_MODE_ALL (3) for an exclusive request that uses `{field}`; \
-                 otherwise an older proxy would silently ignore that field"
-            ),
+            format!("set `mode` to LOCK_MODE_ALL (3) for an exclusive request that uses `{field}`"),
         ));
     }
     Ok(())

@@ -1,8 +1,8 @@
 //! Encodes and decodes lock IDs. A lock ID is an opaque string that contains everything a proxy
 //! needs to know about a lease, which keeps proxies stateless.
 //!
-//! An ID starts with `rl1_`. Shared and multi-key leases use `rl2_`, so that older proxies report
-//! an unsupported version. The rest is the unpadded URL-safe base64 encoding of:
+//! An ID starts with `rl1_`, or with `rl2_` for a shared or multi-key lease. The rest is the
+//! unpadded URL-safe base64 encoding of:
 //!
 //! 1. a tag: 1 for exclusive, 2 for shared, 3 for multi-key;
 //! 2. the wall-clock grant time in milliseconds, and the fencing token (0 if there is none);

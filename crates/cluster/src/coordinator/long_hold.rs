@@ -16,7 +16,7 @@ use redlockd_engine::lease::{LeaseId, LockName};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{ACTIVE_METADATA_TTL, HoldRequestMetadata};
 use redlockd_engine::quorum::node_incarnation::NodeSet;
-use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use redlockd_engine::voting::round::{LeaseRound, LeaseVerdict};
 use tokio::time::Instant;
 
@@ -27,7 +27,7 @@ use super::history::{LeaseObserver, WithHold};
 use super::hold_repair::HoldStore;
 use super::lock_id::LockId;
 use super::operation_log::{self, Votes};
-use super::{Coordinator, NoQuorum};
+use super::{Coordinator, NoQuorum, NoQuorumCause};
 use crate::node::Operation;
 use crate::node::link::operation_queue::DiscardReplyHandler;
 
@@ -168,6 +168,15 @@ impl LongHoldHintCache {
     }
 }
 
+/// Returns the limit in the error that `lua/holds.lua` raises for a full hold index.
+fn hold_limit(reply: &Reply) -> Option<u64> {
+    let Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(error), .. }) = reply else {
+        return None;
+    };
+    let (_, limit) = error.split_once("HOLDLIMIT ")?;
+    limit.split(' ').next()?.parse().ok()
+}
+
 impl Coordinator {
     async fn extend_key(&self, id: &LockId, hold_ms: u64) -> Result<(), NoQuorum> {
         let mut ms = hold_ms + self.drift().drift_ms(hold_ms);
@@ -194,7 +203,10 @@ impl Coordinator {
         match verdict {
             LeaseVerdict::Held => Ok(()),
             LeaseVerdict::NotHeld | LeaseVerdict::Unknown => {
-                Err(self.no_quorum(fan_out.with(|state| state.round.report())))
+                let mut error = self.no_quorum(fan_out.with(|state| state.round.report()));
+                let limit = fan_out.with(|state| state.round.replies().find_map(hold_limit));
+                error.cause = limit.map_or(error.cause, NoQuorumCause::HoldLimit);
+                Err(error)
             }
         }
     }

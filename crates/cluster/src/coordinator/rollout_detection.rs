@@ -124,7 +124,7 @@ impl RolloutDetector<'_> {
             && self.membership.update(MembershipView::roll_out_resume)
         {
             warn!("no running proxy asks for the stored nodes.on_data_loss; storing `resume`");
-            // If an older proxy restores `wait`, the next change needs new evidence.
+            // If another proxy restores `wait`, the next change needs new evidence.
             self.watches.remove(&Announcement::Wait);
         }
     }

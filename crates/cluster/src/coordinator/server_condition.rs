@@ -1,10 +1,10 @@
 //! Derives a Redis server's health and its cause from the status of its connection.
 
+use redlockd_engine::membership::preflight::FailureCause;
 use redlockd_engine::membership::{RecoveryReason, VoteStatus};
 use redlockd_engine::voting::reply::NodeErrorKind;
 
 use super::{ServerHealth, ServerStatusSnapshot};
-use crate::node::ConnectionFailure;
 use crate::node::link::operation_queue::Reachability;
 use crate::node::link::write_probe::is_out_of_memory;
 
@@ -23,16 +23,6 @@ pub enum ServerCause {
 }
 
 impl ServerCause {
-    fn of_connection_error(message: &str) -> Self {
-        if ConnectionFailure::is_dns_timeout(message) {
-            Self::DnsTimeout
-        } else if ConnectionFailure::is_timeout(message) {
-            Self::Timeout
-        } else {
-            Self::Other
-        }
-    }
-
     pub(super) fn of_vote_status(status: &VoteStatus) -> Self {
         match status {
             _ if status.awaits_old_server() => Self::OldServer,
@@ -47,8 +37,7 @@ impl ServerCause {
 impl ServerStatusSnapshot {
     /// Returns whether the server is unusable because it refuses the credentials.
     pub(crate) fn is_login_refused(&self) -> bool {
-        let (_, why) = self.condition();
-        ConnectionFailure::decode(&why).is_login_refused
+        matches!(&self.status.reach, Reachability::Down(error) if error.failure.is_login_refused())
     }
 
     /// Returns the server's health and the reason for it. The reason is empty if the server is up.
@@ -67,7 +56,11 @@ impl ServerStatusSnapshot {
     pub fn cause(&self) -> Option<ServerCause> {
         Some(match (&self.status.reach, &self.status.vote_status) {
             (Reachability::Silent | Reachability::Suspended, _) => ServerCause::Timeout,
-            (Reachability::Down(why), _) => ServerCause::of_connection_error(why),
+            (Reachability::Down(error), _) => match error.failure.cause {
+                FailureCause::DnsTimeout => ServerCause::DnsTimeout,
+                FailureCause::Timeout => ServerCause::Timeout,
+                _ => ServerCause::Other,
+            },
             (Reachability::Unfit(_), _) => ServerCause::Other,
             (Reachability::Up, None | Some(VoteStatus::Votes)) => {
                 let is_full = is_out_of_memory(self.status.refuses.as_deref()?);
@@ -93,9 +86,10 @@ impl ServerStatusSnapshot {
                 None => (ServerHealth::Up, String::new()),
                 Some(refusal) => (ServerHealth::Unfit, refusal),
             },
-            (Reachability::Up, Some(status @ VoteStatus::Foreign(_))) => {
-                (ServerHealth::Unfit, describe(status, &self.address))
-            }
+            (
+                Reachability::Up,
+                Some(status @ (VoteStatus::Standby(_) | VoteStatus::Foreign(_))),
+            ) => (ServerHealth::Unfit, describe(status, &self.address)),
             (Reachability::Up, Some(status)) => {
                 let status = describe(status, &self.address);
                 let refusal = refusal.map(|refusal| format!("; {refusal}")).unwrap_or_default();
@@ -110,27 +104,5 @@ pub(super) fn explain_refusal(error: &str) -> String {
     match error.contains("NOREPLICAS") {
         true => format!("{error} (start a replica, or set min-replicas-to-write to 0)"),
         false => error.to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_missing_response_is_a_timeout_and_a_lookup_can_explain_it() {
-        let timeout = ConnectionFailure::open_timeout_message("2s");
-        let lookup = format!("{timeout}, because the DNS lookup of redis-1 has no answer");
-
-        for (message, cause) in [
-            (&*timeout, ServerCause::Timeout),
-            (ConnectionFailure::NOT_CONNECTED, ServerCause::Timeout),
-            (&lookup, ServerCause::DnsTimeout),
-            // The name of a stopped container does not resolve either.
-            ("the DNS lookup of redis-1 failed: Name or service not known", ServerCause::Other),
-            ("Connection refused", ServerCause::Other),
-        ] {
-            assert_eq!(ServerCause::of_connection_error(message), cause, "{message}");
-        }
     }
 }

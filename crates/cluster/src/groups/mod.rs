@@ -23,9 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::coordinator::client_activity::ClientActivity;
-use crate::coordinator::{
-    Coordinator, NoQuorum, NodeDiagnostic, Outage, OutageCause, ReadinessCheck,
-};
+use crate::coordinator::{Coordinator, NoQuorum, Outage, OutageCause, ReadinessCheck};
 use crate::metrics::Metrics;
 use crate::node::membership::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
@@ -374,11 +372,10 @@ fn unknown_group_error(group: &str) -> NoQuorum {
 
 /// Returns a `NoQuorum` error that is caused by `group` as a whole.
 fn group_error(group: &str, message: String) -> NoQuorum {
-    let diagnostic = NodeDiagnostic { node: format!("group {group}").into(), message };
-    NoQuorum { needed: 0, nodes: vec![diagnostic] }
+    NoQuorum::no_group(format!("group {group}"), message)
 }
 
 /// Returns a `NoQuorum` error that is caused by routing and not by any node.
 fn routing_error(message: String) -> NoQuorum {
-    NoQuorum { needed: 0, nodes: vec![NodeDiagnostic { node: "groups".into(), message }] }
+    NoQuorum::no_group("groups", message)
 }

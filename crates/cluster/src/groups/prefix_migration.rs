@@ -330,5 +330,5 @@ fn group_unavailable(group: &NodeGroup) -> NoQuorum {
             if health == ServerHealth::Up { "the node is up".to_owned() } else { problem };
         nodes.push(NodeDiagnostic { node: node.address, message });
     }
-    NoQuorum { needed: nodes.len(), nodes }
+    NoQuorum::too_few_replies(nodes.len(), nodes)
 }

@@ -14,8 +14,7 @@ pub const PREFIX: &str = "blocked:";
 ///
 /// A node's recovery adds it to the lock's set of holders when it cannot identify all of them.
 ///
-/// The value starts with 32 hex digits, because older proxies (format 2) update a set's expiry only
-/// if its members start that way.
+/// The value starts with 32 hex digits, like every other member of the set.
 pub const SHARED: &str = "00000000000000000000000000000000.blocked";
 
 /// Returns whether a stored value is a guard, which only blocks the key, rather than a real lease.

@@ -3,9 +3,7 @@
 //! See `docs/design/protocol/membership.md`, "Membership records and incarnation IDs", and
 //! `docs/design/protocol/storage-format.md`, "Membership record".
 //!
-//! Proxies of format 1 write the line without `seen_ms`, `ahead_ms`, `id`, `seats`, `replid` and
-//! `before`, and ignore unknown fields. A missing incarnation ID is parsed as `0`, so nodes with
-//! such records agree with each other.
+//! A record of 0.1.0 lacks `seen_ms`, `ahead_ms`, `id`, `seats`, `replid` and `before`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -76,7 +74,7 @@ pub struct IncarnationId {
 }
 
 impl IncarnationId {
-    /// The zero ID. It is assumed for membership records in the older format, which has no IDs.
+    /// The zero ID. It is assumed for a membership record of 0.1.0, which has no IDs.
     pub const NONE: Self = Self { micros: 0, random: 0 };
 
     /// Creates an ID from the current time. The result is greater than `seen`, the node's latest
@@ -297,7 +295,7 @@ impl MembershipRecord {
         let is_recovering = fields.get("joining").is_some() || fields.get("because").is_some();
         let joining = if is_recovering { Some(RecordedRecovery::parse(fields)?) } else { None };
 
-        // A record of 0.1.0 has no incarnation IDs. With the zero ID, such nodes agree with each other.
+        // With the zero ID, nodes whose records have no IDs agree with each other.
         let nodes: Vec<Arc<str>> = nodes.split(',').map(Arc::from).collect();
         let id = match fields.get("id") {
             Some(id) => IncarnationId::parse(id)?,

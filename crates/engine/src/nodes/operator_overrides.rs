@@ -5,8 +5,7 @@
 //! An operator sets them with `nodes set` or `limits set`. They are also called pinned settings.
 //!
 //! Each node stores them as extra fields of its membership record. Every setting has its own
-//! version, and the later version wins, so proxies can merge what they read in any order. Older
-//! proxies ignore the fields and drop them when they rewrite a record. Newer ones restore them.
+//! version, and the later version wins, so proxies can merge what they read in any order.
 
 use std::sync::Arc;
 

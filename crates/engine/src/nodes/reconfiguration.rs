@@ -70,18 +70,18 @@ pub fn match_node_list(
     let min_interval_ms = longest_ms.saturating_mul(2);
     match differ[..] {
         [one] if was_ours => NodeListMatch::Not(format!(
-            "unfit: the node's stored node list has changed, and now differs in {one} from the \
+            "the node's stored node list has changed, and now differs in {one} from the \
              list that this proxy uses; compare the proxies' lists with `redlockd nodes`"
         )),
         [_] if age_ms >= min_interval_ms => NodeListMatch::Follows,
         [one] => NodeListMatch::Not(format!(
-            "unfit: the node's stored node list changed {} ago and differs in {one} from the \
+            "the node's stored node list changed {} ago and differs in {one} from the \
              list that this proxy uses; node list changes must be at least {} apart",
             format_duration(Duration::from_millis(age_ms)),
             format_duration(Duration::from_millis(min_interval_ms))
         )),
         _ => NodeListMatch::Not(format!(
-            "unfit: the node's stored node list is {}, which differs in {} from the list that this \
+            "the node's stored node list is {}, which differs in {} from the list that this \
              proxy uses. If the node belongs to no other cluster, delete its key redlockd:member",
             record.nodes.join(", "),
             differ.join(", "),

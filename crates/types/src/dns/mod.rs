@@ -74,14 +74,9 @@ pub fn prefetch(host: &str) {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unanswered(String);
 
-impl Unanswered {
-    /// The end of this type's text.
-    pub const SUFFIX: &str = " has no answer";
-}
-
 impl fmt::Display for Unanswered {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "the DNS lookup of {}{}", self.0, Self::SUFFIX)
+        write!(out, "the DNS lookup of {} has no answer", self.0)
     }
 }
 

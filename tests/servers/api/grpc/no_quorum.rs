@@ -23,7 +23,7 @@ const LONG_DOMAIN: &str = "redis-headless.production-europe-west.svc.cluster.loc
 fn status_of(nodes: usize, domain: &str, message: impl Fn(usize) -> String) -> Status {
     let diagnostic =
         |n| NodeDiagnostic { node: format!("redis-{n}.{domain}:6379").into(), message: message(n) };
-    let error = NoQuorum { needed: nodes / 2 + 1, nodes: (0..nodes).map(diagnostic).collect() };
+    let error = NoQuorum::too_few_replies(nodes / 2 + 1, (0..nodes).map(diagnostic).collect());
     ApiError::from(error).into()
 }
 

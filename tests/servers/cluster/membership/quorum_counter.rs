@@ -151,7 +151,7 @@ async fn the_buckets_become_a_hash_table_and_keep_their_base() {
     assert!(is_hash_table());
     drop(proxy);
 
-    // Store the hash as an older proxy does.
+    // Store the hash as early versions did.
     let base = node.cli(&["HGET", BUCKETS, "base"]);
     node.cli(&["DEL", BUCKETS]);
     node.cli(&["HSET", BUCKETS, "base", &base]);

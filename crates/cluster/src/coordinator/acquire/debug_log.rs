@@ -113,7 +113,7 @@ fn describe_failure(failure: &AcquireError) -> String {
             let expected = format_duration(*expected);
             format!("the proxy is overloaded, and an attempt could start only in {expected}")
         }
-        AcquireError::NoQuorum(error) if error.cause() == NoQuorumCause::SplitVote => {
+        AcquireError::NoQuorum(error) if error.cause == NoQuorumCause::SplitVote => {
             "competing callers kept splitting the votes".to_owned()
         }
         AcquireError::NoQuorum(_) => "too few nodes voted to reach a quorum".to_owned(),

@@ -172,8 +172,6 @@ impl Coordinator {
 }
 
 fn counter_error(why: impl ToString) -> NoQuorum {
-    NoQuorum {
-        needed: 1,
-        nodes: vec![NodeDiagnostic { node: "fencing counter".into(), message: why.to_string() }],
-    }
+    let nodes = vec![NodeDiagnostic { node: "fencing counter".into(), message: why.to_string() }];
+    NoQuorum::too_few_replies(1, nodes)
 }

@@ -11,6 +11,7 @@ use super::context::Acquisition;
 use super::request::AcquireError;
 use super::semaphore;
 use super::vote_collector::VoteCollector;
+use crate::coordinator::NoQuorumCause;
 
 impl Acquisition<'_> {
     /// Acquires the key without joining its wait queue.
@@ -79,8 +80,9 @@ impl Acquisition<'_> {
                     break;
                 }
                 SplitVoteAction::Unsettled => {
-                    let error = coordinator.no_quorum(collector.lock().round.report());
-                    return Err(AcquireError::NoQuorum(error.into_split_vote()));
+                    let mut error = coordinator.no_quorum(collector.lock().round.report());
+                    error.cause = NoQuorumCause::SplitVote;
+                    return Err(AcquireError::NoQuorum(error));
                 }
                 SplitVoteAction::RetryOneFirst => FanOutOrder::OneFirst,
                 SplitVoteAction::RetryAll => FanOutOrder::AllAtOnce,

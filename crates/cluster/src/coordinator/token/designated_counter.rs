@@ -132,7 +132,7 @@ struct TokenBatch {
 pub fn counter_is_unused(reply: &Reply) -> Option<bool> {
     match reply {
         Reply::Absent => Some(true),
-        // A proxy that uses storage format 1 may have left a `new` marker in the key.
+        // Version 0.1.0 may have left a `new` marker in the key.
         Reply::Other(stored) => {
             Some(stored.value.as_ref().is_some_and(|value| value.starts_with(b"new ")))
         }

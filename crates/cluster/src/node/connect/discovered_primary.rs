@@ -33,9 +33,6 @@ pub struct DiscoveredPrimary {
 }
 
 impl DiscoveredPrimary {
-    /// The start of the error message for a node whose Sentinels do not agree on a primary.
-    pub const NO_SENTINEL_MAJORITY: &str = "no majority of the Sentinels agrees on the primary";
-
     pub(super) fn on(primary: &impl ToString) -> Self {
         Self { primary: primary.to_string().into(), ..Self::default() }
     }

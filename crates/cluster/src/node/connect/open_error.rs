@@ -1,20 +1,18 @@
-//! The error of opening a command connection, from the discovery of its server to the login.
+//! The reason why a connection could not be opened, or has ended.
 
 use std::fmt::Display;
 use std::sync::Arc;
 
 use redlock_types::dns;
+use redlockd_engine::membership::preflight::FailureCause;
 
 use crate::node::wire::resp;
-use crate::node::{ConnectionFailure, ConnectionStep};
+use crate::node::{ConnectionError, ConnectionFailure, ConnectionStep};
+use crate::tls::nodes::describe_io_error;
 
-/// The start of the message for [`ConnectionStep::AnnouncedPrimary`].
-pub(crate) const PRIMARY: &str = "primary ";
-
-/// The reason why a connection could not be opened. Not offered to users.
+/// The reason why a connection could not be opened, or has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-#[non_exhaustive]
 pub struct OpenError {
     /// The facts for decisions.
     pub failure: ConnectionFailure,
@@ -23,35 +21,59 @@ pub struct OpenError {
 }
 
 impl OpenError {
-    /// Creates an error in `step` that is not a refused login.
-    pub(super) fn new(step: ConnectionStep, message: impl Into<Arc<str>>) -> Self {
-        Self {
-            failure: ConnectionFailure { step, is_login_refused: false },
-            message: message.into(),
-        }
+    /// Creates an error that belongs to no particular step.
+    pub fn new(cause: FailureCause, message: impl Into<Arc<str>>) -> Self {
+        let failure = ConnectionFailure { step: ConnectionStep::Other, cause };
+        Self { failure, message: message.into() }
     }
 
     /// Creates an error that no caller treats specially.
     pub fn other(message: impl Into<Arc<str>>) -> Self {
-        Self::new(ConnectionStep::Other, message)
+        Self::new(FailureCause::Other, message)
     }
 
-    /// Classifies an error reply by its code.
-    pub(super) fn from_reply(reply: &str) -> Self {
-        let is_login_refused = resp::is_auth_error(reply);
-        let step = if is_login_refused { ConnectionStep::Login } else { ConnectionStep::Other };
-        Self {
-            failure: ConnectionFailure { step, is_login_refused },
-            message: resp::format_error(reply),
+    /// Creates the error of an open connection that has not responded for `duration`.
+    pub(in crate::node) fn reply_timeout(duration: impl Display) -> Self {
+        Self::new(FailureCause::Timeout, format!("the node did not respond for {duration}"))
+    }
+
+    /// Classifies a server's error reply.
+    pub(in crate::node) fn from_reply(reply: &str) -> Self {
+        Self::of_server_error(resp::format_error(reply))
+    }
+
+    /// Classifies a message that quotes a server's error.
+    fn of_server_error(message: Arc<str>) -> Self {
+        let has = |words: &[&str]| words.iter().any(|word| message.contains(word));
+        if has(&["WRONGPASS", "NOAUTH"]) {
+            Self::new(FailureCause::LoginRefused, message).in_step(ConnectionStep::Login)
+        } else if has(&["NOPERM"]) {
+            Self::new(FailureCause::NoPermission, message)
+        } else if has(&["INFO", "'info'"]) {
+            Self::new(FailureCause::UnusableInfo, message)
+        } else {
+            Self::other(message)
         }
+    }
+
+    /// Classifies the error of a TCP connection or a TLS handshake.
+    pub(super) fn from_io(error: &std::io::Error) -> Self {
+        let cause = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(rustls::Error::InvalidCertificate(_)) => FailureCause::Explained,
+            _ => FailureCause::Other,
+        };
+        Self::new(cause, describe_io_error(error))
+    }
+
+    pub(super) fn in_step(mut self, step: ConnectionStep) -> Self {
+        self.failure.step = step;
+        self
     }
 
     /// Adds to a timeout that the lookup of `host` has caused it, if it has.
     pub(super) fn waiting_for(self, host: &str) -> Self {
-        match dns::unanswered(host) {
-            Some(lookup) => Self { message: format!("{self}, because {lookup}").into(), ..self },
-            None => self,
-        }
+        let Some(lookup) = dns::unanswered(host) else { return self };
+        Self::new(FailureCause::DnsTimeout, format!("{self}, because {lookup}"))
     }
 
     /// Names the server that has failed.
@@ -60,56 +82,75 @@ impl OpenError {
     }
 
     /// Attributes the error to the announced primary at `address`.
-    pub(super) fn at_primary(mut self, address: impl Display) -> Self {
-        self.failure.step = ConnectionStep::AnnouncedPrimary;
-        self.at(format_args!("{PRIMARY}{address}"))
+    pub(super) fn at_primary(self, address: impl Display) -> Self {
+        self.in_step(ConnectionStep::AnnouncedPrimary).at(format_args!("primary {address}"))
     }
 
-    /// Combines the errors of the cluster members that were asked for the primary of `slot`.
-    pub(super) fn no_slot_primary(slot: u16, causes: &[Self]) -> Self {
-        let messages = Vec::from_iter(causes.iter().map(|cause| &*cause.message)).join("; ");
+    /// Combines the errors of several servers under one `summary`.
+    pub(super) fn combine(summary: impl Display, errors: &[Self]) -> Self {
+        let messages = Vec::from_iter(errors.iter().map(|error| &*error.message)).join("; ");
+        let cause = errors.iter().map(|error| error.failure.cause).min();
+        Self::new(cause.unwrap_or(FailureCause::Other), format!("{summary} ({messages})"))
+    }
+}
 
-        let mut error = Self::other(format!("cannot find the primary of slot {slot} ({messages})"));
-        error.failure.is_login_refused = causes.iter().any(|cause| cause.failure.is_login_refused);
-        error
+impl From<&str> for OpenError {
+    fn from(message: &str) -> Self {
+        Self::other(message)
+    }
+}
+
+impl From<String> for OpenError {
+    fn from(message: String) -> Self {
+        Self::other(message)
+    }
+}
+
+impl From<Arc<str>> for OpenError {
+    fn from(message: Arc<str>) -> Self {
+        Self::other(message)
+    }
+}
+
+impl From<OpenError> for ConnectionError {
+    fn from(error: OpenError) -> Self {
+        Self::Closed(error)
+    }
+}
+
+impl From<ConnectionError> for OpenError {
+    fn from(error: ConnectionError) -> Self {
+        match error {
+            ConnectionError::Server(message) => Self::of_server_error(message),
+            ConnectionError::Closed(error) => error,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::{ConnectionError, DiscoveredPrimary};
 
     #[test]
-    fn an_address_is_not_a_refused_login() {
-        for address in ["redis-auth:6379", "auth:6379", "/run/auth"] {
-            let down = OpenError::other("Connection refused").at(address);
-            assert_eq!(ConnectionError::from(down.clone()).failure(), down.failure, "{address}");
-            assert!(!OpenError::no_slot_primary(1, &[down]).failure.is_login_refused, "{address}");
-
-            let login = OpenError::from_reply("WRONGPASS").at_primary(address);
-            assert!(ConnectionError::from(login).failure().is_login_refused, "{address}");
+    fn a_hostname_does_not_change_the_cause() {
+        for address in ["auth:6379", "NOAUTH:6379", "INFO:6379"] {
+            let down = ConnectionError::from(OpenError::other("Connection refused").at(address));
+            assert_eq!(OpenError::from(down).failure.cause, FailureCause::Other, "{address}");
         }
     }
 
     #[test]
-    fn each_step_survives_its_message() {
-        let login = OpenError::from_reply("WRONGPASS");
-        let primary = login.clone().at_primary("a:1");
-        let members = OpenError::no_slot_primary(1, &[login.clone().at("a:1")]);
-        let sentinels = OpenError::new(
-            ConnectionStep::SentinelMajority,
-            DiscoveredPrimary::NO_SENTINEL_MAJORITY,
-        );
-
-        for (error, step, is_login_refused) in [
-            (login, ConnectionStep::Login, true),
-            (primary, ConnectionStep::AnnouncedPrimary, true),
-            (members, ConnectionStep::Other, true),
-            (sentinels, ConnectionStep::SentinelMajority, false),
+    fn the_cause_of_a_reply_survives_added_context() {
+        for (reply, cause) in [
+            ("WRONGPASS invalid username-password pair", FailureCause::LoginRefused),
+            ("NOPERM this user has no permissions to run 'info'", FailureCause::NoPermission),
+            ("ERR unknown command 'INFO'", FailureCause::UnusableInfo),
         ] {
-            assert_eq!(error.failure, ConnectionFailure { step, is_login_refused });
-            assert_eq!(OpenError::from(ConnectionError::from(error.clone())), error);
+            let errors = ["refused".into(), OpenError::from_reply(reply).at_primary("a:1")];
+            assert_eq!(OpenError::combine("no primary", &errors).failure.cause, cause);
+
+            let rejected = ConnectionError::Server(resp::format_error(reply));
+            assert_eq!(OpenError::from(rejected).failure.cause, cause);
         }
     }
 }

@@ -455,7 +455,7 @@ impl PubSubConnection for RedisPubSubConnection {
                     Ok(message) => Ok(message.value.as_string().unwrap_or_default().into()),
                     Err(lost) => Err(ConnectionError::Closed(lost.to_string().into())),
                 },
-                ended = &mut self.task => Err(ConnectionError::Closed(close_reason(ended, &self.secrets))),
+                ended = &mut self.task => Err(ConnectionError::Closed(close_reason(ended, &self.secrets).into())),
             }
         })
     }
@@ -476,7 +476,7 @@ fn classify_error(error: &Error, secrets: &SecretMask) -> ConnectionError {
 }
 
 fn closed(error: &Error, secrets: &SecretMask) -> ConnectionError {
-    ConnectionError::Closed(error_message(error, secrets))
+    ConnectionError::Closed(error_message(error, secrets).into())
 }
 
 fn error_message(error: &Error, secrets: &SecretMask) -> Arc<str> {

@@ -16,10 +16,10 @@ use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
 
 use super::stream::AsyncStream;
-use crate::node::ConnectionError;
 use crate::node::pipeline::CommandTransport;
-use crate::node::wire::resp::{self, RespReply, RespValue, format_error};
+use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::secret_mask::SecretMask;
+use crate::node::{ConnectionError, OpenError};
 use crate::tls::nodes::describe_io_error;
 
 /// The buffer space that is reserved before each read.
@@ -60,7 +60,7 @@ impl CommandTransport for Arc<Mutex<SocketState>> {
         commands: usize,
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> Result<Vec<RespReply>, ConnectionError> {
-        let sequence = self.lock().begin(write).map_err(ConnectionError::Closed)?;
+        let sequence = self.lock().begin(write).map_err(OpenError::other)?;
         let mut cancel_guard = CloseOnCancel { state: self, finished: false };
         let mut answers = Vec::with_capacity(commands);
         let outcome =
@@ -73,7 +73,10 @@ impl CommandTransport for Arc<Mutex<SocketState>> {
             // A server often sends an error before it closes the connection. Prefer that as the
             // reason.
             Err(why) => Err(ConnectionError::Closed(
-                answers.into_iter().find_map(Result::err).map_or(why, |error| format_error(&error)),
+                answers
+                    .into_iter()
+                    .find_map(Result::err)
+                    .map_or(why.into(), |error| OpenError::from_reply(&error)),
             )),
         }
     }

@@ -14,7 +14,9 @@ use tokio::time::Instant;
 
 use super::operation_queue::{QueueEntry, Reachability};
 use super::{CallTimeoutState, NodeLink};
-use crate::node::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Operation};
+use crate::node::{
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, OpenError, Operation,
+};
 
 /// The interval between retries while a Redis server rejects every call with an error.
 const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,7 +53,7 @@ impl NodeLink {
         &self,
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
-    ) -> Result<(), Arc<str>> {
+    ) -> Result<(), OpenError> {
         self.set_reach(Reachability::Suspended);
         loop {
             let probed_at = self.env.now();
@@ -91,7 +93,7 @@ impl NodeLink {
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
         rejected: Vec<QueueEntry>,
-    ) -> Result<(), Arc<str>> {
+    ) -> Result<(), OpenError> {
         if !rejected.is_empty() {
             self.handle_rejected_call(connection, closed, rejected).await?;
         }
@@ -122,7 +124,7 @@ impl NodeLink {
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
         batch: Vec<QueueEntry>,
-    ) -> Result<(), Arc<str>> {
+    ) -> Result<(), OpenError> {
         match self.bounded_call(connection, closed, &[]).await {
             Ok(_) => {
                 let releases: Vec<QueueEntry> =
@@ -152,7 +154,7 @@ impl NodeLink {
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
         releases: Vec<QueueEntry>,
-    ) -> Result<(), Arc<str>> {
+    ) -> Result<(), OpenError> {
         let mut parts = vec![releases];
         while let Some(mut part) = parts.pop() {
             let ops: Vec<&Operation> = part.iter().map(|entry| &*entry.op).collect();
@@ -185,7 +187,7 @@ impl NodeLink {
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
         mut refused: ConnectionError,
-    ) -> Result<(), Arc<str>> {
+    ) -> Result<(), OpenError> {
         loop {
             self.set_reach(Reachability::Unfit(refused.to_string().into()));
             self.env.sleep_until(self.env.now() + REFUSAL_RETRY_INTERVAL).await;
@@ -222,7 +224,7 @@ impl NodeLink {
         let (stage, outcome) = tokio::select! {
             biased;
             finished = call => finished,
-            why = closed => return Err(ConnectionError::Closed(why)),
+            why = closed => return Err(ConnectionError::Closed(why.into())),
         };
 
         if was_up

@@ -19,7 +19,7 @@ use super::NodeLink;
 use super::concurrent_batches::{KeysInFlight, NetworkLatency};
 use super::operation_queue::{QueueEntry, Reachability};
 use crate::node::wire::script_args::MAX_BATCH;
-use crate::node::{BatchReplies, Connection, ConnectionError};
+use crate::node::{BatchReplies, Connection, ConnectionError, OpenError};
 
 type CallResult = Result<BatchReplies, ConnectionError>;
 
@@ -51,7 +51,7 @@ struct UnfinishedBatches<'a> {
 
 impl NodeLink {
     /// Sends batches until the connection closes or must be replaced, and returns the reason.
-    pub(super) async fn serve(&self, connection: &dyn Connection) -> Arc<str> {
+    pub(super) async fn serve(&self, connection: &dyn Connection) -> OpenError {
         let mut open = UnfinishedBatches::default();
         let Err(why) = self.send_batches(connection, &mut open).await;
         self.is_distant.store(false, Ordering::Relaxed);
@@ -61,7 +61,7 @@ impl NodeLink {
         drop(open.calls);
         let unanswered: Vec<QueueEntry> =
             open.sent.into_iter().flat_map(SentBatch::into_entries).collect();
-        self.fail_batch(&unanswered, &NodeErrorKind::ConnectionLost(why.clone()), true);
+        self.fail_batch(&unanswered, &NodeErrorKind::ConnectionLost(why.message.clone()), true);
         self.requeue_releases(unanswered);
         self.requeue_releases(open.rejected);
         why
@@ -71,7 +71,7 @@ impl NodeLink {
         &'a self,
         connection: &'a dyn Connection,
         open: &mut UnfinishedBatches<'a>,
-    ) -> Result<Infallible, Arc<str>> {
+    ) -> Result<Infallible, OpenError> {
         let mut closed = connection.closed();
         if self.is_suspended() {
             self.probe_until_responsive(connection, &mut closed).await?;
@@ -109,7 +109,7 @@ impl NodeLink {
                     }
                     latency.record(sent_at, now);
                 }
-                why = &mut closed => return Err(why),
+                why = &mut closed => return Err(why.into()),
                 // Poll before the batches, or a busy node would never be probed. The probe only
                 // queues operations for the next batch.
                 () = &mut next_probe, if may_send => next_probe = self.queue_probe(),
@@ -150,7 +150,7 @@ impl NodeLink {
         index: usize,
         result: CallResult,
         now: Instant,
-    ) -> Result<(), Arc<str>> {
+    ) -> Result<(), OpenError> {
         let result = match result {
             Ok(replies) => Ok(replies),
             Err(ConnectionError::Server(error)) => Err(error),

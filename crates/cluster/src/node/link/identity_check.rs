@@ -19,7 +19,7 @@ use crate::node::membership::MembershipHandle;
 use crate::node::operation::Operation;
 use crate::node::wire::identity::{self, ConnectedServer};
 use crate::node::{
-    BatchReplies, Connection, ConnectionError, ConnectionFailure, ReplyMetadata, ServerInfo,
+    BatchReplies, Connection, ConnectionError, OpenError, ReplyMetadata, ServerInfo,
 };
 
 /// The shortest interval between two refreshes of the in-use entries. It is just below the default
@@ -74,7 +74,7 @@ impl NodeLink {
             }),
             () = self.env.sleep_until(self.env.now() + self.timing.connect) => {
                 let timeout = self.describe_timeout(self.timing.connect);
-                Err(Reachability::Down(ConnectionFailure::reply_timeout_message(&timeout)))
+                Err(Reachability::Down(OpenError::reply_timeout(timeout)))
             }
         }
     }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::late_replies::{GroupResponsiveness, LateReplyPolicy};
 use super::operation_queue::{QueueEntry, Reachability};
 use super::{CallTimeoutState, NodeLink, STALL_GRACE};
-use crate::node::{BatchReplies, ConnectionError, ConnectionFailure};
+use crate::node::{BatchReplies, ConnectionError, OpenError};
 
 /// How often per call timeout an overdue call checks which operations have waited long enough.
 const CHECKS_PER_TIMEOUT: u32 = 20;
@@ -82,9 +82,8 @@ impl NodeLink {
             let replace_at = sent_at + self.timing.replace;
             if deadline == replace_at {
                 let timeout = self.describe_timeout(self.timing.replace);
-                let why = ConnectionFailure::reply_timeout_message(&timeout);
-                let why = format!("{why}; reconnecting");
-                return (stage, Err(ConnectionError::Closed(why.into())));
+                let error = OpenError::reply_timeout(format_args!("{timeout}; reconnecting"));
+                return (stage, Err(error.into()));
             }
             deadline = replace_at.min(now + STALL_GRACE.max(self.timing.call / CHECKS_PER_TIMEOUT));
         }

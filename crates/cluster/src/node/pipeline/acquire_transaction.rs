@@ -193,7 +193,7 @@ pub(super) fn decode(
             let why = format!(
                 "unexpected reply to EXEC: {exec:?}; allow both MULTI and EXEC on this server, or neither"
             );
-            return Err(ConnectionError::Closed(resp::format_error(&why)));
+            return Err(ConnectionError::Closed(resp::format_error(&why).into()));
         }
     };
 

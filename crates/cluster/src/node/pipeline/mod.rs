@@ -392,7 +392,7 @@ fn check_not_demoted(replies: &BatchReplies) -> Result<(), ConnectionError> {
         if let Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(error), .. }) = reply
             && error.contains("READONLY You can't write")
         {
-            return Err(ConnectionError::Closed(error.clone()));
+            return Err(ConnectionError::Closed(error.clone().into()));
         }
     }
     Ok(())

@@ -5,7 +5,7 @@ use redlockd_engine::nodes::membership_record::ANONYMOUS;
 
 use super::{CommandTransport, PipelinePlanner};
 use crate::node::wire::resp::{self, RespValue};
-use crate::node::wire::server_info::{SETTINGS, field, parse_info, settings};
+use crate::node::wire::server_info::{SETTINGS, field, parse_info, settings, unusable_info};
 use crate::node::{ConnectionError, ServerInfo};
 
 impl PipelinePlanner {
@@ -34,8 +34,8 @@ impl PipelinePlanner {
             }
             Some(Err(error)) => return Err(ConnectionError::Server(resp::format_error(&error))),
             _ => {
-                return Err(ConnectionError::Closed(
-                    "the server's reply to the Redis INFO command is not a string; check that this is a Redis server".into(),
+                return Err(unusable_info(
+                    "the server's reply to the Redis INFO command is not a string; check that this is a Redis server",
                 ));
             }
         };
@@ -44,10 +44,9 @@ impl PipelinePlanner {
         *self.backlog_ttl.lock() = backlog_ttl;
         let mut probe = parse_info(&info, settings)?;
         if *probe.run_id == *ANONYMOUS && !self.is_lock_node {
-            return Err(ConnectionError::Closed(
+            return Err(unusable_info(
                 "the INFO reply lacks run_id, role or uptime_in_seconds, which a counter server \
-                 needs; remove fencing.url"
-                    .into(),
+                 needs; remove fencing.url",
             ));
         }
 

@@ -32,8 +32,8 @@ fn build_scripts(database: u8) -> Scripts {
     Scripts { batch, free }
 }
 
-/// Returns the database of a lock event. Returns `None` for a wake-up, and for an event of a proxy
-/// before 0.1.7.
+/// Returns the database of a lock event. Returns `None` for a wake-up, and for an event that names
+/// no database.
 fn database_of(message: &str) -> Option<usize> {
     let padded_ttl = message.split('\n').nth(2)?.strip_prefix('+')?;
     let ttl_digits = padded_ttl.trim_start_matches('0').len().max(1);

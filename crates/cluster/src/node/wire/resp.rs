@@ -4,8 +4,6 @@ use std::sync::Arc;
 
 use redlock_types::text;
 
-use crate::node::ConnectionFailure;
-
 /// A RESP2 value, independent of any client library.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RespValue {
@@ -28,11 +26,11 @@ pub type RespReply = Result<RespValue, Arc<str>>;
 pub fn format_error(error: &str) -> Arc<str> {
     // The message ends up in logs, API responses and terminals.
     let message = text::visible(error);
-    if is_auth_error(error) { ConnectionFailure::login_message(&message) } else { message.into() }
+    if is_auth_error(error) { format!("auth: {message}").into() } else { message.into() }
 }
 
 /// Returns whether the code of a server error means missing or wrong credentials.
-pub(in crate::node) fn is_auth_error(error: &str) -> bool {
+fn is_auth_error(error: &str) -> bool {
     ["NOAUTH", "WRONGPASS"].iter().any(|code| error.starts_with(code))
 }
 

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::membership::ReplicationInfo;
+use redlockd_engine::membership::preflight::FailureCause;
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 
 use super::resp::{RespReply, RespValue};
-use crate::node::{ConnectionError, ServerInfo, ServerSettings};
+use crate::node::{ConnectionError, OpenError, ServerInfo, ServerSettings};
 
 /// The Redis settings that the proxy reads with `CONFIG GET` when it connects to a server.
 pub(in crate::node) const SETTINGS: [&str; 6] = [
@@ -48,8 +49,8 @@ pub(in crate::node) fn parse_info(
     }
 
     let Some(version) = product_and_version(info) else {
-        return Err(ConnectionError::Closed(
-            "the INFO reply has no `redis_version` field; check that this is a Redis server".into(),
+        return Err(unusable_info(
+            "the INFO reply has no `redis_version` field; check that this is a Redis server",
         ));
     };
 
@@ -73,6 +74,11 @@ pub(in crate::node) fn parse_info(
             ..settings
         },
     })
+}
+
+/// Creates the error for an `INFO` reply from which the proxy cannot detect data loss.
+pub(in crate::node) fn unusable_info(message: &str) -> ConnectionError {
+    OpenError::new(FailureCause::UnusableInfo, message).into()
 }
 
 /// Returns a text such as `valkey 9.1.0`.

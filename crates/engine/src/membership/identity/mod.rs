@@ -376,8 +376,7 @@ impl Identity {
         }
     }
 
-    /// Returns whether a server without an ID votes in another cluster, which has only older
-    /// proxies.
+    /// Returns whether a server without an ID votes in another cluster, which has no ID yet.
     fn votes_elsewhere(
         &self,
         node: NodeIndex,

@@ -104,7 +104,8 @@ impl MembershipView {
         let lacks_locks = |node| self.is_empty(node) || self.nodes[node].recovery.was_empty();
         let may_return_with_data = match blocker {
             // Such a node can return with locks, or with a vote that joins those of the empty nodes.
-            ResumptionBlocker::Unreachable | ResumptionBlocker::Status(VoteStatus::Foreign(_)) => {
+            ResumptionBlocker::Unreachable
+            | ResumptionBlocker::Status(VoteStatus::Standby(_) | VoteStatus::Foreign(_)) => {
                 !mutant!("command-passes-over-an-unreachable-node")
             }
             ResumptionBlocker::OldServer(_) | ResumptionBlocker::Status(_) => !lacks_locks(node),

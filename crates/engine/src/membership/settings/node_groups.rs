@@ -186,7 +186,7 @@ impl MembershipView {
 
     pub(in crate::membership) fn wrong_group_message(&self, group: &str) -> String {
         format!(
-            "unfit: the node belongs to the group {}, but this proxy's configuration lists it in \
+            "the node belongs to the group {}, but this proxy's configuration lists it in \
              the group {}; correct the nodes.urls of these groups",
             name_or_default(group),
             name_or_default(&self.cluster.group.name)

@@ -1,7 +1,6 @@
 //! Records in a lease's metadata that it has a [long hold](super), and who requested the hold.
 //!
-//! The text is appended to the client's address, because older proxies would show a new field as
-//! part of the reason.
+//! The text is appended to the client's address, because the reason must stay the last field.
 
 use std::time::Duration;
 

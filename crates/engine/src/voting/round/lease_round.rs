@@ -130,6 +130,11 @@ impl LeaseRound {
         })
     }
 
+    /// Returns the replies that have arrived.
+    pub fn replies(&self) -> impl Iterator<Item = &Reply> {
+        self.replies.replies().flatten()
+    }
+
     /// Returns a human-readable description of each node's reply, in node order.
     pub fn report(&self) -> Vec<String> {
         report(&self.replies)

@@ -240,7 +240,7 @@ impl ClusterMembers {
         // A constant text is logged once, however often the discovery fails.
         errors.sort_by(|one, other| one.message.cmp(&other.message));
         errors.truncate(3);
-        Err(OpenError::no_slot_primary(slot, &errors))
+        Err(OpenError::combine(format_args!("cannot find the primary of slot {slot}"), &errors))
     }
 
     async fn ask_with_timeout(

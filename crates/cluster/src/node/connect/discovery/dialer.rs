@@ -11,7 +11,7 @@ use crate::node::address::topology::HostPort;
 use crate::node::connect::socket::RedisConnection;
 use crate::node::connect::stream::{self, TcpSettings};
 use crate::node::wire::scripts::Scripts;
-use crate::tls::nodes::{NodeTls, describe_io_error};
+use crate::tls::nodes::NodeTls;
 
 /// The address of a server, with the names that its TLS certificate might have.
 #[derive(Clone, Debug)]
@@ -97,7 +97,7 @@ impl Dialer {
             stream => stream,
         };
 
-        let stream = stream.map_err(|error| OpenError::other(describe_io_error(&error)))?;
+        let stream = stream.map_err(|error| OpenError::from_io(&error))?;
         RedisConnection::over(stream, login, self.scripts.clone(), true).await
     }
 

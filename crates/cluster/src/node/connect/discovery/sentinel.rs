@@ -50,7 +50,7 @@ struct SentinelState {
     /// The number of other Sentinels that this one reports for the service.
     peers: usize,
     /// The error of the latest query, if it failed.
-    error: Option<String>,
+    error: Option<OpenError>,
 }
 
 impl SentinelState {
@@ -119,7 +119,7 @@ impl SentinelNode {
 
         let states = poll.states.borrow();
         let failed = (0..states.len()).filter(|index| !states[*index].has_answered());
-        failed.map(|index| poll.describe_sentinel(&states, index)).collect()
+        failed.map(|index| poll.describe_sentinel(&states, index).to_string()).collect()
     }
 
     pub(super) fn placement(
@@ -183,30 +183,30 @@ impl SentinelQueries {
             || states.iter().all(|state| state.answer.is_some() || state.error.is_some())
     }
 
-    fn describe_sentinel(&self, states: &[SentinelState], index: usize) -> String {
+    /// Explains why a Sentinel does not contribute to a majority.
+    fn describe_sentinel(&self, states: &[SentinelState], index: usize) -> OpenError {
         let address = &self.sentinels[index].address;
         if let Some(error) = &states[index].error {
-            return format!("{address}: {error}");
+            return error.clone().at(address);
         }
         let Some(answer) = &states[index].answer else {
-            return format!("{address}: {}", self.sentinels[index].no_response());
+            return self.sentinels[index].no_response().at(address);
         };
 
         let duplicate = states[..index]
             .iter()
             .position(|other| other.answer.as_ref().is_some_and(|other| other.id == answer.id));
-        match duplicate {
+        OpenError::other(match duplicate {
             Some(other) => format!("{address} is the same as {}", self.sentinels[other].address),
             None => format!("{address} names {}", answer.primary.0),
-        }
+        })
     }
 
     fn no_majority(&self, states: &[SentinelState]) -> OpenError {
-        let answers: Vec<String> =
-            (0..states.len()).map(|index| self.describe_sentinel(states, index)).collect();
-        let message =
-            format!("{} ({})", DiscoveredPrimary::NO_SENTINEL_MAJORITY, answers.join("; "));
-        OpenError::new(ConnectionStep::SentinelMajority, message)
+        let answers =
+            Vec::from_iter((0..states.len()).map(|it| self.describe_sentinel(states, it)));
+        OpenError::combine("no majority of the Sentinels agrees on the primary", &answers)
+            .in_step(ConnectionStep::SentinelMajority)
     }
 
     /// Queries one Sentinel for the primary once per interval. Never returns.
@@ -215,8 +215,10 @@ impl SentinelQueries {
         loop {
             let sent_at = self.elapsed();
             let answer = timeout(ANSWER_TIMEOUT, self.ask(index, &mut socket, sent_at)).await;
-            let answer =
-                answer.unwrap_or_else(|_| Err(self.sentinels[index].no_response().to_string()));
+            let answer = match answer {
+                Ok(answer) => answer.map_err(OpenError::other),
+                Err(_) => Err(self.sentinels[index].no_response()),
+            };
 
             self.states.send_modify(|states| match answer {
                 Ok(state) => states[index] = state,

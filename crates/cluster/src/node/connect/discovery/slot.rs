@@ -18,7 +18,7 @@ use crate::node::pipeline::CommandTransport;
 use crate::node::reserved_keys::RECORD_KEY;
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::scripts::Scripts;
-use crate::node::wire::server_info::{config_value, field, first_text};
+use crate::node::wire::server_info::{config_value, field, first_text, unusable_info};
 use crate::node::wire::slot_commands::{ABSENT_KEY, SlotAccess, SlotCommandRewriter, slot_prefix};
 use crate::node::{ConnectionError, DiscoveredPrimary, HashSlotProblem, OpenError};
 
@@ -173,8 +173,8 @@ impl SlotNode {
         let mut next = || replies.next().unwrap_or(Ok(RespValue::Nil));
         let info = match next() {
             Ok(RespValue::Bytes(info)) => String::from_utf8_lossy(&info).into_owned(),
-            Ok(_) => return Err(closed("the reply to INFO is not a string")),
-            Err(error) => return Err(closed(resp::format_error(&error))),
+            Ok(_) => return Err(unusable_info("the reply to INFO is not a string")),
+            Err(error) => return Err(OpenError::from_reply(&error).into()),
         };
 
         let mut placement =
@@ -234,7 +234,7 @@ impl SlotNode {
                 Err(_) if *slot != self.slot => {}
                 Err(error) => {
                     return match HashSlotError::of(error.as_bytes()) {
-                        None => Err(closed(resp::format_error(&error))),
+                        None => Err(OpenError::from_reply(&error).into()),
                         Some(HashSlotError::Moved) => Err(self.moved()),
                         Some(HashSlotError::ClusterDown) => Ok(Some(HashSlotProblem::ClusterDown)),
                         Some(HashSlotError::Migrating) => {
@@ -274,7 +274,7 @@ impl SlotNode {
         let command = ["EVAL", MIGRATION_SCRIPT, "1", &key, &run_id];
         match socket.exchange(1, |out| resp::write_command(out, &command)).await?.remove(0) {
             Ok(_) => *self.migrated_from.lock() = None,
-            Err(error) if would_vote => return Err(closed(resp::format_error(&error))),
+            Err(error) if would_vote => return Err(OpenError::from_reply(&error).into()),
             Err(_) => {}
         }
         Ok(())

@@ -15,7 +15,7 @@ use crate::node::connect::stream::AsyncStream;
 use crate::node::wire::resp;
 use crate::node::wire::resp::RespValue;
 use crate::node::wire::secret_mask::SecretMask;
-use crate::node::{ConnectionError, PubSubChannel, PubSubConnection};
+use crate::node::{ConnectionError, OpenError, PubSubChannel, PubSubConnection};
 use crate::tls::nodes::describe_io_error;
 
 /// A pub/sub connection that reads the server's messages directly from the socket.
@@ -95,13 +95,10 @@ impl PushReader {
     /// Reads the next message or confirmation from the server. Cancel safe.
     async fn read(&mut self) -> Result<PubSubPush, ConnectionError> {
         loop {
-            if let Some((reply, length)) =
-                resp::read(&self.received).map_err(ConnectionError::Closed)?
-            {
+            if let Some((reply, length)) = resp::read(&self.received).map_err(OpenError::other)? {
                 self.received.advance(length);
-                let reply = reply.map_err(|error| {
-                    ConnectionError::Closed(resp::format_error(&self.secrets.apply(&error)))
-                })?;
+                let reply =
+                    reply.map_err(|error| OpenError::from_reply(&self.secrets.apply(&error)))?;
                 return PubSubPush::parse(reply).ok_or_else(|| {
                     ConnectionError::Closed(
                         "the Redis server sent a malformed pub/sub message".into(),
@@ -168,7 +165,7 @@ impl PubSubConnection for Subscriber {
 }
 
 fn broken(error: &std::io::Error) -> ConnectionError {
-    ConnectionError::Closed(describe_io_error(error))
+    ConnectionError::Closed(describe_io_error(error).into())
 }
 
 fn ended_by_server() -> ConnectionError {
