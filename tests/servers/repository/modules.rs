@@ -57,7 +57,6 @@ const CLUSTER_RULES: DependencyRules = &[
 
 const ENGINE_RULES: DependencyRules = &[
     ("mutants", &[]),
-    ("test_shorthands", &["fencing", "keyspace", "membership", "operations", "quorum", "voting"]),
     ("lease", &[]),
     ("keyspace", &["lease"]),
     ("admission", &["keyspace", "lease"]),

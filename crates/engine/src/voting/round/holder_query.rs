@@ -46,7 +46,7 @@ impl LockOccupancy {
 /// A query for the holder of one lock.
 #[derive(Debug)]
 pub struct LockHolderQuery {
-    pub(crate) replies: VoteTally<Option<Reply>>,
+    replies: VoteTally<Option<Reply>>,
     decided: bool,
     waits_for_all: bool,
 }

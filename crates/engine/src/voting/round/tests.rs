@@ -16,6 +16,11 @@ fn stored(value: &str, left_ms: u64) -> StoredLock {
     StoredLock { value: Some(value.as_bytes().into()), left_ms: Some(left_ms), sharers: 0 }
 }
 
+/// Returns the proof of a node that agrees with all others on the incarnation IDs.
+fn vote() -> Option<MembershipProof> {
+    Some(MembershipProof::default())
+}
+
 fn refusal() -> Reply {
     Reply::Other(stored("other", 500))
 }
@@ -30,7 +35,7 @@ fn unknown(may_have_landed: bool) -> Reply {
 impl AcquireRound {
     /// Records a reply from a node that agrees with all others on the incarnation IDs.
     fn replied(&mut self, node: NodeIndex, reply: Reply) -> AcquireStep {
-        self.on_reply(node, reply, MembershipProof::default())
+        self.record(node, reply, vote())
     }
 }
 
@@ -152,7 +157,7 @@ proptest! {
                 1 => { against += 1; Reply::Absent }
                 _ => unknown(true),
             };
-            if let Some(found) = round.on_reply(node, reply) {
+            if let Some(found) = round.record(node, reply, vote()) {
                 prop_assert_eq!(verdict, None, "decided twice");
                 verdict = Some(found);
             }
@@ -274,11 +279,11 @@ fn the_holder_is_the_value_on_most_refusing_nodes() {
 #[test]
 fn the_time_left_is_the_shortest_within_a_quorum() {
     let mut round = LeaseRound::new(quorum(5));
-    assert_eq!(round.on_reply(0, Reply::Held { left_ms: 700 }), None);
-    assert_eq!(round.on_reply(1, Reply::Absent), None);
-    assert_eq!(round.on_reply(2, Reply::Held { left_ms: 20 }), None);
+    assert_eq!(round.record(0, Reply::Held { left_ms: 700 }, vote()), None);
+    assert_eq!(round.record(1, Reply::Absent, vote()), None);
+    assert_eq!(round.record(2, Reply::Held { left_ms: 20 }, vote()), None);
     assert_eq!(round.left_ms(0), None, "two nodes are not a quorum");
-    assert_eq!(round.on_reply(3, Reply::Held { left_ms: 90 }), Some(LeaseVerdict::Held));
+    assert_eq!(round.record(3, Reply::Held { left_ms: 90 }, vote()), Some(LeaseVerdict::Held));
     assert_eq!(round.left_ms(0), Some(20));
     assert_eq!(round.left_ms(100), Some(100));
 }
@@ -289,9 +294,9 @@ fn a_tie_with_one_timeout_is_unknown() {
     for (node, reply) in
         [Reply::Yes, Reply::Yes, Reply::Absent, Reply::Absent].into_iter().enumerate()
     {
-        assert_eq!(round.on_reply(node, reply), None);
+        assert_eq!(round.record(node, reply, vote()), None);
     }
-    assert_eq!(round.on_reply(4, unknown(true)), Some(LeaseVerdict::Unknown));
+    assert_eq!(round.record(4, unknown(true), vote()), Some(LeaseVerdict::Unknown));
 }
 
 #[test]
@@ -300,15 +305,12 @@ fn guards_and_nodes_without_a_vote_neither_confirm_nor_deny_a_lease() {
     let verdict = |nodes: &str| {
         let mut round = LeaseRound::new(quorum(nodes.len()));
         nodes.char_indices().find_map(|(node, kind)| match kind {
-            'h' => round.on_reply(node, Reply::Yes),
-            'd' => round.on_reply(node, Reply::Absent),
+            'h' => round.record(node, Reply::Yes, vote()),
+            'd' => round.record(node, Reply::Absent, vote()),
             'o' => round.record(node, Reply::Yes, None),
-            'g' => round.on_reply(node, Reply::Other(stored("blocked:1", 50))),
-            'f' => {
-                round.has_no_vote(node);
-                round.on_reply(node, Reply::Absent)
-            }
-            _ => round.on_reply(node, unknown(false)),
+            'g' => round.record(node, Reply::Other(stored("blocked:1", 50)), vote()),
+            'f' => round.record(node, Reply::Absent, None),
+            _ => round.record(node, unknown(false), vote()),
         })
     };
     assert_eq!(["fddhh", "hhddf", "ffddh", "fds"].map(verdict), [Some(LeaseVerdict::Unknown); 4]);
@@ -325,25 +327,25 @@ fn guards_and_nodes_without_a_vote_neither_confirm_nor_deny_a_lease() {
 #[test]
 fn a_resent_release_does_not_count_its_own_delete_as_a_denial() {
     let mut round = LeaseRound::release(quorum(3));
-    assert_eq!(round.on_reply(1, unknown(true)), None);
-    assert_eq!(round.on_reply(1, Reply::Absent), None);
-    assert_eq!(round.on_reply(2, Reply::Absent), None);
-    assert_eq!(round.on_reply(0, Reply::Yes), Some(LeaseVerdict::Unknown));
+    assert_eq!(round.record(1, unknown(true), vote()), None);
+    assert_eq!(round.record(1, Reply::Absent, vote()), None);
+    assert_eq!(round.record(2, Reply::Absent, vote()), None);
+    assert_eq!(round.record(0, Reply::Yes, vote()), Some(LeaseVerdict::Unknown));
 
     let mut sent_once = LeaseRound::release(quorum(3));
-    assert_eq!(sent_once.on_reply(1, unknown(false)), None);
-    assert_eq!(sent_once.on_reply(1, Reply::Absent), None);
-    assert_eq!(sent_once.on_reply(2, Reply::Absent), Some(LeaseVerdict::NotHeld));
+    assert_eq!(sent_once.record(1, unknown(false), vote()), None);
+    assert_eq!(sent_once.record(1, Reply::Absent, vote()), None);
+    assert_eq!(sent_once.record(2, Reply::Absent, vote()), Some(LeaseVerdict::NotHeld));
 }
 
 #[test]
 fn a_survey_waits_for_all_and_sees_the_holder_of_a_quorum() {
     let mut survey = LockHolderQuery::new(quorum(5));
-    assert!(survey.on_reply(0, Reply::Other(stored("a", 50))).is_none());
-    assert!(survey.on_reply(1, Reply::Other(stored("a", 70))).is_none());
-    assert!(survey.on_reply(2, Reply::Other(stored("b", 90))).is_none());
-    assert!(survey.on_reply(3, Reply::Other(stored("a", 60))).is_none());
-    let found = survey.on_reply(4, unknown(true));
+    assert!(survey.record(0, Reply::Other(stored("a", 50)), vote()).is_none());
+    assert!(survey.record(1, Reply::Other(stored("a", 70)), vote()).is_none());
+    assert!(survey.record(2, Reply::Other(stored("b", 90)), vote()).is_none());
+    assert!(survey.record(3, Reply::Other(stored("a", 60)), vote()).is_none());
+    let found = survey.record(4, unknown(true), vote());
     assert!(
         found
             == Some(LockOccupancy::Held {
@@ -362,7 +364,7 @@ fn a_survey_does_not_guess_what_silent_nodes_hold() {
         replies
             .into_iter()
             .enumerate()
-            .find_map(|(node, reply)| survey.on_reply(node, reply))
+            .find_map(|(node, reply)| survey.record(node, reply, vote()))
             .unwrap()
     };
     let other = || Reply::Other(stored("a", 50));
@@ -377,14 +379,15 @@ fn a_survey_does_not_guess_what_silent_nodes_hold() {
 fn a_survey_does_not_report_free_while_resync_may_restore_a_lease() {
     let survey = |values: [&str; 3], voteless: &[usize]| {
         let mut survey = LockHolderQuery::new(quorum(3));
-        voteless.iter().for_each(|node| survey.has_no_vote(*node));
         let replies = values.map(|value| {
             if value.is_empty() { Reply::Absent } else { Reply::Other(stored(value, 50)) }
         });
         replies
             .into_iter()
             .enumerate()
-            .find_map(|(node, reply)| survey.on_reply(node, reply))
+            .find_map(|(node, reply)| {
+                survey.record(node, reply, vote().filter(|_| !voteless.contains(&node)))
+            })
             .unwrap()
     };
     assert!(survey(["a", "", ""], &[2]) == LockOccupancy::Unknown);
@@ -406,15 +409,15 @@ fn a_release_that_fails_twice_does_not_count_its_own_delete_as_a_denial() {
         Reply::Unknown(NodeError { kind: NodeErrorKind::Silent, may_have_landed })
     };
     let mut round = LeaseRound::release(Quorum::of(3).unwrap());
-    assert_eq!(round.on_reply(0, unknown(true)), None);
-    assert_eq!(round.on_reply(0, unknown(false)), None, "the repeat was not even sent");
+    assert_eq!(round.record(0, unknown(true), vote()), None);
+    assert_eq!(round.record(0, unknown(false), vote()), None, "the repeat was not even sent");
     assert_eq!(
-        round.on_reply(0, Reply::Absent),
+        round.record(0, Reply::Absent, vote()),
         None,
         "the first request may have deleted the key"
     );
-    assert_eq!(round.on_reply(1, Reply::Absent), None, "only one denial counts");
-    assert_eq!(round.on_reply(2, Reply::Yes), Some(LeaseVerdict::Unknown));
+    assert_eq!(round.record(1, Reply::Absent, vote()), None, "only one denial counts");
+    assert_eq!(round.record(2, Reply::Yes, vote()), Some(LeaseVerdict::Unknown));
 }
 
 /// The other nodes are asked only if the first did not refuse, and the attempt then proceeds as
@@ -463,22 +466,20 @@ fn votes_with_different_incarnation_ids_do_not_add_up() {
     let [before, after] = [[1, 1, 1, 1, 1], [2, 1, 1, 1, 1]]
         .map(|names| MembershipProof { names: KnownIncarnations::new(names), block_end: 0 });
     let mut round = sent(5);
-    assert_eq!(round.on_reply(0, Reply::Yes, before), AcquireStep::Wait);
-    assert_eq!(round.on_reply(3, Reply::Yes, after), AcquireStep::Wait);
+    assert_eq!(round.record(0, Reply::Yes, Some(before)), AcquireStep::Wait);
+    assert_eq!(round.record(3, Reply::Yes, Some(after)), AcquireStep::Wait);
     assert_eq!(
-        round.on_reply(4, Reply::Yes, after),
+        round.record(4, Reply::Yes, Some(after)),
         AcquireStep::Wait,
         "three grants, but only two agree"
     );
-    assert_eq!(round.on_reply(1, refusal(), after), AcquireStep::Wait);
-    assert_eq!(round.on_reply(2, Reply::Yes, after), AcquireStep::Grant);
+    assert_eq!(round.record(1, refusal(), Some(after)), AcquireStep::Wait);
+    assert_eq!(round.record(2, Reply::Yes, Some(after)), AcquireStep::Grant);
     assert!(!round.granted_by().has(0) && round.needs_release(0));
     let mut renewal = LeaseRound::new(quorum(3));
-    renewal.names(0, before.names);
-    renewal.names(1, after.names);
-    assert_eq!(renewal.on_reply(0, Reply::Held { left_ms: 9 }), None);
-    assert_eq!(renewal.on_reply(1, Reply::Held { left_ms: 9 }), None);
-    assert_eq!(renewal.on_reply(2, Reply::Absent), Some(LeaseVerdict::Unknown));
+    assert_eq!(renewal.record(0, Reply::Held { left_ms: 9 }, Some(before)), None);
+    assert_eq!(renewal.record(1, Reply::Held { left_ms: 9 }, Some(after)), None);
+    assert_eq!(renewal.record(2, Reply::Absent, vote()), Some(LeaseVerdict::Unknown));
 }
 
 #[test]
@@ -507,7 +508,7 @@ fn a_token_is_valid_if_a_quorum_stores_its_block_and_no_voter_a_later_one() {
         let mut round = sent(3);
         ends.into_iter()
             .enumerate()
-            .for_each(|(node, end)| _ = round.on_reply(node, Reply::Yes, knows(end)));
+            .for_each(|(node, end)| _ = round.record(node, Reply::Yes, Some(knows(end))));
         round
     };
     assert_eq!(granted([7, 7, 3]).check_token(7), FencingTokenVerdict::Good);
