@@ -1,7 +1,7 @@
 # Static checks
 
 TYPED_SCRIPTS := tests/deployment/{kubernetes,production,steady,systemd}/run tests/external/{browser,frameworks/java}/run
-LINTED_PYTHON := tools tests/{harness,tools} tests/deployment/{compose/run,network,operations} \
+LINTED_PYTHON := tools tests/{compatibility,harness,tools} tests/deployment/{compose/run,network,operations} \
   tests/external/{browser,parity,services} $(TYPED_SCRIPTS)
 MYPY := MYPYPATH=tests:tests/external/browser:clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools
 
@@ -12,7 +12,7 @@ lint-scripts: $(VENV)/ready
 	$(VENV)/bin/ruff format --no-cache --check $(LINTED_PYTHON)
 	$(VENV)/bin/ruff check --no-cache $(LINTED_PYTHON)
 	$(MYPY) tools/*.py
-	$(MYPY) --exclude test_services tests/harness tests/deployment/{network,operations} tests/external/{parity,services}
+	$(MYPY) --exclude test_services tests/{compatibility,harness} tests/deployment/{network,operations} tests/external/{parity,services}
 	for script in $(TYPED_SCRIPTS); do $(MYPY) $$script || exit 1; done
 	find . \( -name .git -o -name node_modules -o -name target \) -prune -o -name '*.lua' -exec luacheck --no-color {} +
 	shellcheck .ci/run tools/install-promtool-3 tools/need tools/run-{checks,ignored,listed,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
