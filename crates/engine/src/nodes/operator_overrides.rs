@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     const RECORD: &str =
-        "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 id=0 seats=0,0 nodes=a b,c";
+        "redlockd/2 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 id=0 seats=0,0 nodes=a b,c";
 
     #[test]
     fn a_record_without_pins_is_written_unchanged() {
