@@ -27,13 +27,14 @@ fn every_makefile_filter_selects_a_test() {
 
     let mut checked = 0;
     for line in makefile_with_includes().lines() {
-        let (arguments, runs_ignored) = if let Some((_, call)) = line.split_once("$(call prove,") {
-            (call.split([',', ')']).next().unwrap(), true)
-        } else if let Some((_, arguments)) = line.split_once("--test servers ") {
-            (arguments, arguments.contains("-ignored"))
-        } else {
-            continue;
-        };
+        let (arguments, runs_ignored) =
+            if let Some((_, call)) = line.split_once("$(call on_servers,") {
+                (call.split([',', ')']).next().unwrap(), true)
+            } else if let Some((_, arguments)) = line.split_once("--test servers ") {
+                (arguments, arguments.contains("-ignored"))
+            } else {
+                continue;
+            };
 
         for filter in arguments.split([' ', ';']).filter(is_filter) {
             let mut matching = tests.iter().filter(|test| test.contains(filter));
