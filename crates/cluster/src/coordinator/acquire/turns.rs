@@ -103,9 +103,13 @@ impl Turns {
         }
     }
 
-    /// Stops tracking a lock for which no other proxy waits.
+    /// Stops tracking a lock whose release has reached no other proxy, unless an overdue read has
+    /// just found an older waiter.
     pub(crate) fn forget(&self, name: &LockName) {
-        self.turns.lock().pop(name);
+        let mut turns = self.turns.lock();
+        if !turns.peek(name).is_some_and(Turn::is_requested) {
+            turns.pop(name);
+        }
     }
 
     /// Calls `update` with the lock's turn and the time, if the lock is tracked.
@@ -128,4 +132,18 @@ impl Turns {
 fn semaphore_of(name: &LockName) -> Option<LockName> {
     let (semaphore, _) = slot_of(name.as_str())?;
     LockName::new(semaphore).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_is_found_during_an_unheard_release_ends_the_next_turn() {
+        let (name, now) = (LockName::new("a").unwrap(), Instant::now());
+        let turns = Turns::new(16, now);
+        turns.request(&name, now);
+        turns.forget(&name);
+        assert!(turns.ends_after(&name, 1, now));
+    }
 }
