@@ -177,7 +177,6 @@ class EndedProblem(Replay):
         ("redlock_fencing_unavailable_total", 50, 0),
         ("redlock_fencing_tokens_total", 0, 5),
         ("redlock_waits_given_up_total", 50, 0),
-        ("redlock_wait_duration_seconds_sum", 500, 0),
         ("redlock_wait_duration_seconds_count", 50, 5),
     )
 
@@ -188,7 +187,7 @@ class EndedProblem(Replay):
             inputs.append(series(name, " ".join(map(str, totals))))
 
         queries = [
-            'absent(count(ALERTS{alertstate="firing"} offset 3m) == 10)',
+            'absent(count(ALERTS{alertstate="firing"} offset 3m) == 9)',
             'ALERTS{severity="critical"} offset 2m',
             "ALERTS offset 1m",
         ]

@@ -98,4 +98,4 @@ class Readme(SandboxTest):
         (command,) = (line for line in commands.splitlines() if flag in line)
 
         report = self.shell(" ".join([localize(command, addresses), SHORT_LOAD, *more_flags]))
-        self.assertRegex(report, r"Checked: [1-9][\d,]* grants .* with 0 overlaps")
+        self.assertRegex(report, r"Checked: [1-9][\d,]* grants .*\n- 0 grants overlapped")
