@@ -374,7 +374,7 @@ pub struct RateStepResult {
     pub cpu_us_per_pair: Option<f64>,
     /// The reason why the target did not sustain this rate, or `None` if it did.
     pub saturated: Option<String>,
-    /// Whether the window had an outage or a failover, which can explain `saturated`.
+    /// True if the window had an outage or a failover, which can explain `saturated`.
     #[serde(default)]
     pub disrupted: bool,
     /// The number of acquires, renewals and releases, including failed ones.
@@ -460,7 +460,7 @@ pub struct Outage {
     pub began_s: f64,
     /// The time of the first response after the outage, or else of the last failure.
     pub ended_s: f64,
-    /// Whether the target responded again before its window ended.
+    /// True if the target responded again before its window ended.
     pub recovered: bool,
     pub failed_acquires: u64,
     /// The full message of the first failure.

@@ -62,7 +62,7 @@ pub struct WindowResult {
     pub samples: Vec<TimelineSample>,
     pub marks: Vec<TimelineEvent>,
     pub outages: Vec<Outage>,
-    /// Whether a shard of an external Redis Cluster lost its primary.
+    /// True if a shard of an external Redis Cluster lost its primary.
     pub has_shard_fault: bool,
 }
 

@@ -20,7 +20,7 @@ use crate::platform;
 /// as much, so that the log cannot displace the last error before an exit.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
-/// How long a flush waits for all queued messages, and then again for those that are not log lines.
+/// The timeout of a flush. It applies to all messages, and then again to those that are not logs.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static STATE: Mutex<State> = Mutex::new(State::Unqueued);

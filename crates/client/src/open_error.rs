@@ -14,7 +14,7 @@ pub struct OpenError {
     pub text: String,
     /// The first TLS error, if any.
     pub tls_problem: Option<TlsProblem>,
-    /// Whether a server has accepted the connection and then closed it.
+    /// True if a server has accepted the connection and then closed it.
     pub is_closed_by_server: bool,
 }
 

@@ -23,7 +23,7 @@ pub(super) struct CombinedActivity {
     pub proxies: BTreeSet<String>,
     /// Each proxy whose activity is missing, with the reason.
     pub missing: Vec<(String, String)>,
-    /// Whether a proxy has omitted the other callers.
+    /// True if a proxy has omitted the other callers.
     pub own_identity_only: bool,
     refusals: BTreeMap<String, u64>,
     /// The rejections and the requests of each caller.

@@ -43,7 +43,7 @@ pub struct HolderInfo {
     pub sharers: u32,
     /// Whether the lease was revoked and can no longer be renewed.
     pub revoked: bool,
-    /// Whether the lease was released, so that only its hold keeps the lock unavailable.
+    /// True if the lease was released, so that only its hold keeps the lock unavailable.
     pub released: bool,
     /// The holder's owner label.
     pub owner: Option<OwnerLabel>,

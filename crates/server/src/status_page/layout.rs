@@ -53,7 +53,7 @@ pub(super) struct PageLayout<'a> {
     pub source: Option<&'a ClusterAndProxy>,
     /// The label of the navigation link that leads to this page, or empty.
     pub section: &'a str,
-    /// Whether the page refreshes its data periodically.
+    /// True if the page refreshes its data periodically.
     pub is_live: bool,
     /// Initial value of the search field.
     pub name: &'a str,

@@ -33,7 +33,7 @@ pub(super) struct PageRequest {
     /// The cluster and proxy. `None` until the client is authenticated.
     pub source: Option<ClusterAndProxy>,
     pub wants_json: bool,
-    /// Whether the request submits a form, which a refresh must not repeat.
+    /// True if the request submits a form, which a refresh must not repeat.
     pub is_post: bool,
     pub fields: Vec<(String, String)>,
 }

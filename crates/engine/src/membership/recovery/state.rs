@@ -44,7 +44,7 @@ struct RunningRecovery {
     owned_id: Option<Arc<str>>,
     /// The number of locks read so far from healthy nodes for this node's recovery.
     locks_read: u64,
-    /// Whether the node was found empty. Its record no longer shows that after an eviction.
+    /// True if the node was found empty. Its record no longer shows that after an eviction.
     was_empty: bool,
 }
 
