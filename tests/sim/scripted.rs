@@ -1,7 +1,7 @@
 //! Runs scripted scenarios, which reproduce event orders that random runs almost never reach.
 //!
 //! Each scenario depends on one protocol rule. Without the rule, a lock gets two holders, tokens
-//! decrease or clients starve. `make mutants` disables the rules to verify that.
+//! decrease or clients starve. To show that a new scenario can fail, revert its fix.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ impl ScriptedScenario {
     ///
     /// With a long node timeout, only exclusion, tokens, recovery, session events and the starvation
     /// of writers are checked, because proxies then wait for nodes that are late or gone.
-    pub fn violation(&self, seed: u64, verbose: bool) -> Option<Violation> {
+    fn violation(&self, seed: u64, verbose: bool) -> Option<Violation> {
         let judged = run_script(seed, self.size, verbose, self.script);
         judged.history.lines().iter().filter(|_| verbose).for_each(|line| println!("{line}"));
 
@@ -96,7 +96,7 @@ pub fn record<F: Future<Output = ()>>(
 }
 
 /// Returns every scripted scenario.
-pub fn all() -> Vec<ScriptedScenario> {
+fn all() -> Vec<ScriptedScenario> {
     let basic = [
         membership::scenarios(),
         counters::scenarios(),

@@ -1,5 +1,5 @@
-//! Deliberate protocol bugs for mutation testing. `make mutants` checks that the simulation catches
-//! each one. Without the `mutants` feature, `mutant!` is always `false`.
+//! Deliberate protocol bugs for mutation testing. `make mutants` checks that the random runs or
+//! the sweep catch each one in `ALL`. Without the `mutants` feature, `mutant!` is always `false`.
 //!
 //! To add one, guard it with `mutant!` or add it to `in_lua`, and name it in `mutants/list.rs`.
 
@@ -117,24 +117,6 @@ mod chosen {
                 "if stored == false then",
             ),
             (
-                "adoption-counts-missing-keys",
-                "if stored == nil then return 0 end\n  if stored ~= old and",
-                "if stored == nil then call('SET', key, value, 'PX', ttl) return {tonumber(ttl)} end\n  if stored ~= old and",
-            ),
-            ("adoption-shortens", "math.max(tonumber(ttl), left)", "ttl"),
-            (
-                "revocation-shortens",
-                "call('SET', key, value, 'KEEPTTL')",
-                "call('SET', key, value, 'PX', 10)",
-            ),
-            ("revoked-lease-goes-on", "call('SET', key, value, 'KEEPTTL')", ""),
-            ("kept-lock-is-free", "call('SET', key, keeper, 'PX', ms)", "call('DEL', key)"),
-            (
-                "shared-lease-outlives-its-key",
-                "call('PEXPIREAT', key, ends)",
-                "call('PEXPIREAT', key, now + (ends - now) / 2)",
-            ),
-            (
                 "lost-shared-lease-counts",
                 "or member_ttl(key, value)\n  if not before",
                 "or member_ttl(key, value) or tonumber(ttl) - 1\n  if not before",
@@ -144,32 +126,8 @@ mod chosen {
                 "return least and {count(bucket, least)} or 1",
                 "return least and {tonumber(call('HGET', counters, bucket) or least + 1)} or 1",
             ),
-            ("renewal-shortens", "if left >= 0 and left < tonumber(ttl) then", "if left >= 0 then"),
-            ("repair-ignores-tombstones", "not has_ended(key, value) and set_until", "set_until"),
-            ("repair-adds-a-second-version", "if copy == value then copy = nil end", "copy = nil"),
-            ("renewal-ignores-tombstones", "if not has_tombstones then", "if true then"),
-            ("fast-renewal-ignores-tombstones", "call('ZCARD', 'redlockd:ended') > 0", "false"),
-            ("full-server-cannot-recover", "even_if_full(write) else", "write() else"),
-            ("first-start-stores-no-baseline", "if evicted then", "if false then"),
             ("eviction-keeps-the-record", "if invalidates then", "if false then"),
-            ("statistics-reset-is-ignored", " or was_reset)", ")"),
-            (
-                "evicted-counters-keep-the-vote",
-                "if first and not string",
-                "if false and not string",
-            ),
             ("opaque-tokens-ignore-the-clock", "if is_opaque then least", "if false then least"),
-            ("clock-step-extension-is-unlimited", "max_ttl - left)", "math.huge)"),
-            ("clock-step-shortens-holds", "(may_be_long_hold(key, stored, left) and", "(false and"),
-            ("late-copy-is-accepted", "not is_migrating() or ", ""),
-            ("marker-deletion-ignores-the-canary", "call('ZREM', key, canary) == 1", "true"),
-            ("pruning-keeps-the-canary", "if member == 'overflow' then", "if false then"),
-            ("hold-tombstone-expires", "if hold_ms then", "if false then"),
-            (
-                "retry-replaces-higher-attempt",
-                "attempt > stored_attempt",
-                "attempt ~= stored_attempt",
-            ),
         ];
 
         let mut changed = texts;

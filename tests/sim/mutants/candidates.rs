@@ -5,16 +5,9 @@ use super::trial::Trial;
 use crate::faults::SevereFault;
 use crate::oracle::Assumptions;
 use crate::random_runs::{COUNTER_KINDS, RunVariant, env_number, run_one};
-use crate::scripted::{self, ScriptedScenario};
 
 /// The number of seeds after which a mutant has survived, unless `SIM_SEEDS` is set.
 const MAX_SEEDS: u64 = 200;
-
-/// The number of seeds for each scripted scenario, except the one that the hint names.
-const SCENARIO_SEEDS: u64 = 3;
-
-/// The number of random seeds that precede the scenarios if the hint names a random run.
-const EARLY_SEEDS: u64 = 30;
 
 /// The mutants that one type of random run must catch, each with the invariant that it must break.
 /// `None` accepts any invariant.
@@ -86,45 +79,21 @@ pub fn for_mutant(mutant: &str, hint: Option<&Hint>) -> Vec<Trial> {
             .map(|trial| trial.requiring(invariant))
             .collect()
     } else {
-        crate::sweep::mutants::trials(mutant).unwrap_or_else(|| general_trials(hint))
+        crate::sweep::mutants::trials(mutant).unwrap_or_else(|| {
+            all_random_trials(env_number("SIM_SEEDS").unwrap_or(MAX_SEEDS)).collect()
+        })
     };
 
     if let Some(hint) = hint {
         // A seed also selects the cluster and its faults, which a change of the protocol keeps.
-        let is_rare = hint.seed > SCENARIO_SEEDS;
         trials.sort_by_key(|trial| match trial.seed == hint.seed {
             true if trial.name == hint.name => 0,
-            true if is_rare => 1,
-            _ => 2,
+            true => 1,
+            false => 2,
         });
     }
 
     trials
-}
-
-/// Returns the scripted scenarios and the random runs, starting with the kind that `hint` names.
-fn general_trials(hint: Option<&Hint>) -> Vec<Trial> {
-    let max_seeds = env_number("SIM_SEEDS").unwrap_or(MAX_SEEDS);
-    let (hinted, others): (Vec<_>, Vec<_>) = scripted::all()
-        .into_iter()
-        .partition(|scenario| hint.is_some_and(|hint| hint.name == scenario.name));
-    let early_seeds = if hint.is_some() && hinted.is_empty() { EARLY_SEEDS } else { 0 };
-    let (early, late): (Vec<_>, Vec<_>) =
-        all_random_trials(max_seeds).partition(|trial| trial.seed <= early_seeds);
-    scenario_trials(&hinted, max_seeds)
-        .chain(early)
-        .chain(scenario_trials(&others, SCENARIO_SEEDS))
-        .chain(late)
-        .collect()
-}
-
-/// Returns every scenario once before any twice, because most failures show with any seed.
-fn scenario_trials(scenarios: &[ScriptedScenario], seeds: u64) -> impl Iterator<Item = Trial> {
-    (1..=seeds).flat_map(move |seed| {
-        scenarios.iter().cloned().map(move |scenario| {
-            Trial::new(seed, scenario.name, move || Vec::from_iter(scenario.violation(seed, false)))
-        })
-    })
 }
 
 /// Returns each seed with baseline faults, with data loss or a clock step, and with migrations.

@@ -7,7 +7,7 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/mutants/hints.txt");
 
 const HEADER: &str = "\
 # The run that `make mutants` tries first for each mutant. `make mutants-renew` updates this file.
-# mutant | seed | scripted scenario, case of the sweep or type of random run
+# mutant | seed | case of the sweep or type of random run
 ";
 
 /// The seed and name of a trial.

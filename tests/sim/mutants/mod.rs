@@ -1,4 +1,5 @@
-//! Mutation tests: for every mutant, some simulated run must fail with it and pass without it.
+//! Mutation tests: a random run or a case of the sweep must fail with each mutant, and pass
+//! without it.
 //!
 //! The run that last caught a mutant is tried first. If it no longer does, the search continues
 //! with all other candidates, so an outdated hint costs only time.

@@ -12,7 +12,7 @@ pub const PANIC: &str = "panic";
 /// One simulated run that may catch a mutant.
 pub struct Trial {
     pub seed: u64,
-    /// The name of the scripted scenario, the case of the sweep or the type of random run.
+    /// The name of the case of the sweep or the type of random run.
     pub name: String,
     /// The invariant that the mutant must violate, or `None` for any.
     invariant: Option<&'static str>,

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::validity::ceil_millis;
-use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{
     DesiredHoldState, Hold, HoldIndex, IndexUpdate, LockValuesByNode, NodeHoldUpdate,
     RepairThresholds, removed_members,
@@ -223,7 +222,7 @@ impl<'a> HoldStore<'a> {
         let mut readings = self.read_once(keys).await?;
 
         // A release in flight looks like a pruned hold, whose copy would block the lock again.
-        if readings.iter().any(may_be_pruned) && !mutant!("pruned-hold-is-read-once") {
+        if readings.iter().any(may_be_pruned) {
             for (first, second) in readings.iter_mut().zip(self.read_once(keys).await?) {
                 if may_be_pruned(first) {
                     *first = second;
@@ -285,8 +284,7 @@ impl<'a> HoldStore<'a> {
         if prunes {
             self.update_index(&self.index.prune_unlisted(), &mut totals).await;
         }
-        let keeps_marker = prunes && !mutant!("marker-deletion-follows-pruning");
-        let mut deletes_marker = !keeps_marker && self.index_allows_marker_deletion();
+        let mut deletes_marker = !prunes && self.index_allows_marker_deletion();
 
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
@@ -336,7 +334,7 @@ impl<'a> HoldStore<'a> {
             }
         }
 
-        if deletes_marker && !mutant!("marker-is-never-deleted") && self.delete_marker().await? {
+        if deletes_marker && self.delete_marker().await? {
             // The repair is then repeated, in case a node has kept the marker.
             totals.index_updates += 1;
         }
@@ -366,8 +364,7 @@ impl<'a> HoldStore<'a> {
             }
         }
 
-        let is_allowed =
-            mutant!("marker-deletion-reads-once") || self.still_allows_marker_deletion().await?;
+        let is_allowed = self.still_allows_marker_deletion().await?;
         if is_allowed {
             self.ask_all(Operation::clear_overflow_marker(canary)).await;
         }
@@ -386,13 +383,7 @@ impl<'a> HoldStore<'a> {
         let mut keys: BTreeSet<Key> = store.index.keys().cloned().collect();
         for node in self.nodes.iter() {
             let Some(found) = self.scan_for_holds(node).await? else { return Ok(false) };
-            if !mutant!("marker-deletion-ignores-unlisted-copies") {
-                keys.extend(found);
-            }
-        }
-
-        if mutant!("marker-deletion-ignores-other-prefixes") {
-            keys.retain(|key| key.starts_with(self.key_prefix));
+            keys.extend(found);
         }
 
         for keys in Vec::from_iter(keys).chunks(HOLD_BATCH_SIZE) {

@@ -13,7 +13,6 @@ use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::tombstone::TombstoneKind;
 use redlockd_engine::lease::validity::{Validity, ceil_millis};
 use redlockd_engine::lease::{LeaseId, LockName};
-use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{ACTIVE_METADATA_TTL, HoldRequestMetadata};
 use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
@@ -122,9 +121,6 @@ pub(crate) async fn extend(
 
     for group in hold.groups.iter().take(2) {
         group.extend_key(&id, ceil_millis(hold_for)).await.map_err(AcquireError::NoQuorum)?;
-        if mutant!("hold-skips-the-destination") {
-            break;
-        }
     }
 
     match hold.answer() {
@@ -179,10 +175,7 @@ fn hold_limit(reply: &Reply) -> Option<u64> {
 
 impl Coordinator {
     async fn extend_key(&self, id: &LockId, hold_ms: u64) -> Result<(), NoQuorum> {
-        let mut ms = hold_ms + self.drift().drift_ms(hold_ms);
-        if mutant!("hold-without-drift") {
-            ms = hold_ms;
-        }
+        let ms = hold_ms + self.drift().drift_ms(hold_ms);
 
         let quorum = self.quorum();
         let fan_out = Arc::new(FanOut::new(LeaseRound::new(quorum)));

@@ -173,7 +173,6 @@ impl NodeGroup {
 
         // A superseded server counts as quarantined, also while its successor is in use.
         if has_moved == Some(true)
-            && !mutant!("reload-accepts-a-superseded-server")
             && let Some(why) = self.read_membership(|view| view.blocked_message(node)).flatten()
         {
             return Err(AddressChangeError::NodeFails(name, why));

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::lease::{LeaseId, LockName, Ttl};
-use redlockd_engine::mutant;
 use redlockd_engine::operations::lease_machine::{GroupRole, Outcome, ReleasedBy, Verdict};
 use tokio::time::Instant;
 
@@ -40,9 +39,6 @@ impl NodeGroupRouter {
             let (run, verdict) = self.run_in_either_list(id, LeaseRequest::Check).await?;
             let status = run.status(verdict, received)?;
             if status.held || verdict.outcome != Outcome::Held {
-                return Ok(status);
-            }
-            if mutant!("first-quorum-denies") {
                 return Ok(status);
             }
             if repeats == MAX_CHECK_REPEATS {
@@ -164,9 +160,6 @@ impl NodeGroupRouter {
         if verdict.outcome != Outcome::Undecided(GroupRole::Serving) {
             return Ok((run, verdict));
         }
-        if mutant!("renewal-ignores-the-previous-list") {
-            return Ok((run, verdict));
-        }
 
         let changes = self.routing.changes();
         let groups = id.key_names().map(|key| self.groups_of(id, key, request, None));
@@ -258,10 +251,7 @@ impl NodeGroupRouter {
                 verdict = verdict.with_commit_in(commit_in_ms);
             }
 
-            let mut is_outdated = self.routing.changes() != changes && !is_extended;
-            if mutant!("outdated-verdict-is-final") {
-                is_outdated = false;
-            }
+            let is_outdated = self.routing.changes() != changes && !is_extended;
             let is_rejected = self.routing.disturbances() != disturbances
                 && matches!(verdict.outcome, Outcome::Undecided(_));
             if is_outdated || (is_rejected && self.now() < until) {
@@ -271,9 +261,6 @@ impl NodeGroupRouter {
             }
 
             if !matches!(verdict.outcome, Outcome::NotHeld(_)) {
-                return Ok((run, verdict));
-            }
-            if mutant!("repeated-release-denies") {
                 return Ok((run, verdict));
             }
 

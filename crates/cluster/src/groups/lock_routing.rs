@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, MigrationPhase, PrefixPlacement};
 use redlockd_engine::lease::{LeaseId, LockName};
-use redlockd_engine::mutant;
 use redlockd_engine::waiting::backoff::RETRY;
 use tokio::sync::oneshot;
 
@@ -180,17 +179,11 @@ impl NodeGroupRouter {
 
             // If the phase changed, the token may be one that the destination's counter was not
             // raised above. Dropping the grant releases it.
-            let mut has_stayed = if is_migrating {
+            let has_stayed = if is_migrating {
                 self.routing.changes() == changes
             } else {
                 self.placement(&spec.name) == place
             };
-            if mutant!("any-table-is-accepted") {
-                has_stayed = true;
-            }
-            if mutant!("grant-ignores-the-freeze") {
-                has_stayed = true;
-            }
             let failure = match outcome {
                 Ok(grant) if has_stayed => return Ok(grant),
                 Ok(_) => migration_in_progress(),

@@ -111,9 +111,7 @@ impl NodeGroupRouter {
 
             let activity = hold_activity(group);
             // Only a repair removes ended holds, which would fill the index in a long pause.
-            if activity.wrapping_sub(repaired_activity) as usize >= thresholds.changes()
-                && !mutant!("new-holds-keep-the-pause")
-            {
+            if activity.wrapping_sub(repaired_activity) as usize >= thresholds.changes() {
                 pause_ends = self.now();
             }
             if activity != last_activity {
@@ -123,11 +121,7 @@ impl NodeGroupRouter {
             }
             last_activity = activity;
 
-            let mut should_repair = self.now() >= due && quorum.reached(voters.count());
-            if mutant!("holds-are-not-repaired") {
-                should_repair = false;
-            }
-            if should_repair {
+            if self.now() >= due && quorum.reached(voters.count()) {
                 let started = self.now();
                 let changes = self.routing.changes();
                 let mut nodes_read = 0;
@@ -152,9 +146,7 @@ impl NodeGroupRouter {
                 let mut pause = RETRY_DELAY;
                 if let Ok(totals) = outcome {
                     let mut wanted = PAUSE_FACTOR * (self.now() - started);
-                    if let Some(max_pause) = thresholds.max_pause(totals.index_updates)
-                        && !mutant!("ended-holds-keep-the-pause")
-                    {
+                    if let Some(max_pause) = thresholds.max_pause(totals.index_updates) {
                         wanted = wanted.min(max_pause);
                     }
                     pause = pause.max(wanted);
@@ -197,9 +189,6 @@ impl NodeGroupRouter {
     /// the destination any ended holds that an earlier migration left there.
     pub(super) async fn migrate_holds(&self, routes: &RoutingTable) -> Result<(), NodeErrorKind> {
         let Some((_, place)) = routes.moving() else { return Ok(()) };
-        if mutant!("holds-stay-behind") {
-            return Ok(());
-        }
 
         let source = self.group_named(place.group()).map_err(|_| NodeErrorKind::NotAwaited)?;
         let own = source.first().key_prefix();
@@ -255,10 +244,7 @@ impl NodeGroupRouter {
             }
 
             // In a later phase, the destination may have granted holds of its own.
-            let mut source_decides = routes.phase(prefix) == Some(MigrationPhase::Copying);
-            if mutant!("stale-holds-move-back") {
-                source_decides = false;
-            }
+            let source_decides = routes.phase(prefix) == Some(MigrationPhase::Copying);
             let goals = Vec::from_iter(sources.iter().map(|best| {
                 let witness = if source_decides { Some(best) } else { None };
                 destination.goal(best.best_copy(), witness)

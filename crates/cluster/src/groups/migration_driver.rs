@@ -10,7 +10,6 @@ use futures::future::{BoxFuture, join};
 use redlockd_engine::keyspace::routing_table::{
     MigrationPhase, MigrationTransition, PrefixPlacement, RoutingTable,
 };
-use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
 use redlockd_engine::operations::migration::{
     ABORT_TIMEOUT, CommitVoteCounters, CommitVoteReading, MigrationState, MigrationStep, next_step,
@@ -55,14 +54,6 @@ impl NodeGroup {
     fn is_ready_for(&self, routes: &RoutingTable) -> bool {
         // Nodes without this table may still grant locks under the previous one.
         self.quorum().reached(self.nodes_with_table(routes).min(self.voting()))
-    }
-
-    fn has_working_counter(&self) -> bool {
-        let can_serve = self.first().counter_can_serve();
-        if mutant!("commit-without-a-counter") {
-            return true;
-        }
-        can_serve
     }
 }
 
@@ -154,7 +145,7 @@ impl NodeGroupRouter {
             phase: routes.phase(prefix)?,
             source_is_ready: from.is_some_and(|from| from.is_ready_for(routes)),
             destination_is_ready: to
-                .is_some_and(|to| to.is_ready_for(routes) && to.has_working_counter()),
+                .is_some_and(|to| to.is_ready_for(routes) && to.first().counter_can_serve()),
             phase_age: Duration::ZERO,
             longest_lease: from.into_iter().chain(to).map(NodeGroup::longest_lease).max()?,
             wants_abort: false,

@@ -11,7 +11,6 @@ use redlock_types::text::format_exact_duration;
 use redlockd_engine::keyspace::routing_table::{
     MigrationPhase, PrefixMigrationError, RoutingTable,
 };
-use redlockd_engine::mutant;
 use redlockd_engine::operations::migration::CommitVoteCounters;
 use tracing::{info, warn};
 
@@ -88,10 +87,7 @@ impl NodeGroupRouter {
         let from = self.migration_group(routes.placement_of_prefix(prefix).group())?;
 
         // Stale keys from an earlier migration would block locks.
-        let mut left = to.longest_lease().saturating_sub(self.table_age());
-        if mutant!("names-come-back-at-once") {
-            left = Duration::ZERO;
-        }
+        let left = to.longest_lease().saturating_sub(self.table_age());
         if routes.may_have_moved(prefix) && !left.is_zero() {
             return Err(MigrationStartError::TooSoon(left));
         }
@@ -116,12 +112,7 @@ impl NodeGroupRouter {
 
         // Two migrations that start at once would get the same table version, and one would be
         // lost. A compare-and-set in the default group selects one.
-        let is_accepted = if mutant!("moves-begin-anywhere") {
-            true
-        } else {
-            self.default_group().propose_table(&routes, &next).await
-        };
-        if !is_accepted {
+        if !self.default_group().propose_table(&routes, &next).await {
             return Err(MigrationStartError::Missing(group_unavailable(self.default_group())));
         }
 

@@ -107,9 +107,6 @@ pub fn sole_owner(key: &KeyToLock, names: &[&LockName]) -> Option<usize> {
 ///
 /// The result is empty if `name` is not hierarchical.
 pub fn implied_keys(name: &LockName) -> Vec<LockName> {
-    if mutant!("revocation-leaves-the-tree") {
-        return Vec::new();
-    }
     if !is_path(name) {
         return Vec::new();
     }
@@ -142,19 +139,12 @@ pub fn required_keys(
         keys.add(name.clone(), mode, slots);
 
         for ancestor in ancestor_names(name) {
-            if mutant!("subtree-ignores-descendants") {
-                continue;
-            }
             let key = if subtree { ancestor } else { ancestor.tree() };
             keys.add(key, HoldMode::Shared, 1);
         }
 
         if subtree {
-            let mut tree_mode = HoldMode::Exclusive;
-            if mutant!("tree-is-shared") {
-                tree_mode = HoldMode::Shared;
-            }
-            keys.add(name.tree(), tree_mode, 1);
+            keys.add(name.tree(), HoldMode::Exclusive, 1);
         }
     }
 

@@ -434,9 +434,6 @@ impl RenewalSchedule {
 
     /// Returns the time at which half of the validity has passed and the lease is at risk.
     fn risk_time(&self) -> Duration {
-        if mutant!("risk-is-not-reported") {
-            return self.ends();
-        }
         self.ends() - self.validity() / 2
     }
 

@@ -47,10 +47,6 @@ impl TombstoneKind {
     /// A member is a letter for the kind, 32 hex digits of the SHA-1 hash of the lease secret and
     /// the key, and for a release the highest version that it covers.
     pub fn member(self, key: &str, value: &LockValue) -> String {
-        if mutant!("release-spares-the-next-version") && self == Self::Released {
-            return Self::ReleasedInSource.member(key, value);
-        }
-
         let identity = value.identity();
         let hash = lease_hash(key, identity.key);
         match self {
@@ -121,9 +117,6 @@ impl Revision {
         if self.version != other.version {
             return is_later_version(self.version, other.version);
         }
-        if mutant!("tombstone-ignores-the-attempt") {
-            return false;
-        }
         self.attempt > other.attempt
     }
 }
@@ -160,9 +153,6 @@ impl LeaseTombstones {
     }
 
     fn has_released(&self, copy: &LeaseIdentity) -> bool {
-        if mutant!("tombstone-ends-a-later-value") {
-            return self.refuses(copy);
-        }
         let revision = Revision { version: copy.version, attempt: copy.attempt };
         self.released.is_some_and(|released| !revision.is_later_than(released))
     }
@@ -181,9 +171,6 @@ impl Tombstones {
     /// Adds one member of a node's tombstone set. Ignores members in an unknown format.
     pub fn add(&mut self, member: &str) {
         if member == OVERFLOW_MARKER {
-            if mutant!("tombstone-overflow-ignored") {
-                return;
-            }
             self.has_overflowed = true;
             return;
         }
@@ -269,9 +256,6 @@ impl Tombstones {
     }
 
     fn of_lease(&self, key: &str, copy: &LeaseIdentity) -> Option<&LeaseTombstones> {
-        if mutant!("resync-ignores-tombstones") {
-            return None;
-        }
         if self.leases.is_empty() {
             return None;
         }

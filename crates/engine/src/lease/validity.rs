@@ -128,10 +128,7 @@ fn compute_validity(
     spent: RequestTimeSpent,
     factor: DriftFactor,
 ) -> Option<Validity> {
-    let RequestTimeSpent { mut waited, mut elapsed } = spent;
-    if mutant!("drift-of-the-wait-ignored") {
-        waited = Duration::ZERO;
-    }
+    let RequestTimeSpent { waited, mut elapsed } = spent;
     if mutant!("elapsed-read-too-early") {
         elapsed = Duration::ZERO;
     }

@@ -85,10 +85,6 @@ impl Bootstrap {
 
     /// Returns whether `id` is the node's first incarnation in a verified new cluster.
     pub(super) fn has_created(&self, node: NodeIndex, id: IncarnationId) -> bool {
-        if mutant!("bootstrapped-server-is-renamed") {
-            return false;
-        }
-
         let BootstrapState::Confirmed(ids) = &self.state else { return false };
         IncarnationId::parse(&ids[node]) == Some(id)
     }

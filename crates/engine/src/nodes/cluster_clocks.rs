@@ -177,10 +177,6 @@ impl ClusterClocks {
     /// Returns for how many microseconds the proxy's host was suspended, or `None` if a suspend
     /// does not explain the steps detected since `began`.
     fn suspend_length_us(&self, began: Duration) -> Option<i64> {
-        if mutant!("own-sleep-is-not-noticed") {
-            return None;
-        }
-
         let mut replied = self.nodes.iter().filter(|clock| clock.has_replied_since(began));
         if replied.any(|clock| clock.unconfirmed.is_none()) {
             return None;
@@ -219,10 +215,6 @@ impl ClusterClocks {
     /// Returns whether the node's clock might have jumped forward. If so, its replies must not
     /// count as votes.
     pub fn is_untrusted(&self, node: NodeIndex) -> bool {
-        if mutant!("clock-guard-ignored") {
-            return false;
-        }
-
         let clock = &self.nodes[node];
         clock.unconfirmed.is_some() || clock.step.is_some()
     }

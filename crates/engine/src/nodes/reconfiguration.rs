@@ -54,10 +54,6 @@ pub fn match_node_list(
     longest_ms: u64,
     was_ours: bool,
 ) -> NodeListMatch {
-    if mutant!("any-list-is-accepted") {
-        return NodeListMatch::Same;
-    }
-
     if is_same(ours, &record.nodes) {
         return NodeListMatch::Same;
     }

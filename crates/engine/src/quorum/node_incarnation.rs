@@ -100,9 +100,6 @@ pub fn largest_agreeing_set<'a>(
 ) -> NodeSet {
     let all = votes.clone().fold(NodeSet::default(), |nodes, (node, _)| nodes.with(node));
     let Some((_, first)) = votes.clone().next() else { return all };
-    if mutant!("votes-need-not-agree") {
-        return all;
-    }
 
     // Fast path: all views are almost always identical.
     if votes.clone().all(|(_, view)| view == first) {

@@ -72,20 +72,12 @@ impl<T: Clone> VoteTally<T> {
     /// tally's quorum. Otherwise it is kept only for diagnostics.
     pub fn record(&mut self, node: NodeIndex, reply: T, vote: Option<MembershipProof>) {
         self.nodes[node] = match &vote {
-            Some(MembershipProof { names, .. }) if self.is_for_own_list(names) => {
+            Some(MembershipProof { names, .. }) if names.is_for(self.quorum) => {
                 self.views_differ |= self.first_view.get_or_insert(*names) != names;
                 (reply, VoterEligibility::Voter(*names))
             }
             _ => (reply, VoterEligibility::Missing),
         };
-    }
-
-    #[inline]
-    fn is_for_own_list(&self, view: &KnownIncarnations) -> bool {
-        if mutant!("votes-count-for-any-list") {
-            return true;
-        }
-        view.is_for(self.quorum)
     }
 
     /// Returns the voters whose replies satisfy `matches`.

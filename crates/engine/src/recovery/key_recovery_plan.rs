@@ -136,10 +136,6 @@ impl ObservedLockValue {
     /// This is the lease secret for a lease, and the bytes of a foreign value. All guards form one
     /// group.
     fn group(&self) -> (Option<LeaseSecret>, Option<&[u8]>) {
-        if mutant!("resync-compares-whole-values") {
-            return (None, self.value.as_deref().map(str::as_bytes));
-        }
-
         (self.identity.map(|identity| identity.key), self.foreign.as_deref())
     }
 
@@ -178,10 +174,7 @@ impl ObservedLockValue {
             debug_assert!(known.key == found.key, "only copies of one lease are merged");
 
             // The previous session can still release an earlier version.
-            let mut is_later = found.is_later_than(&known);
-            if mutant!("resync-copies-the-earlier-version") {
-                is_later = !is_later;
-            }
+            let is_later = found.is_later_than(&known);
             if is_later {
                 self.value.clone_from(&other.value);
                 self.is_in_doubt = other.is_in_doubt;
@@ -262,10 +255,6 @@ impl ObservedLockValues {
     ) -> Option<ObservedLockValue> {
         let mut guard: Option<ObservedLockValue> = None;
         for copies in uncopied {
-            if mutant!("resync-ignores-mixed-values") && copies.value.is_some() {
-                continue;
-            }
-
             let anonymous = ObservedLockValue { value: None, identity: None, ..copies };
             match &mut guard {
                 Some(guard) => guard.merge(&anonymous),
@@ -299,10 +288,7 @@ impl ObservedLockValues {
         }
 
         // Copying one of two conflicting values could give a failed attempt a quorum.
-        let mut has_conflict = needed.count() > 1;
-        if mutant!("resync-copies-conflicting-values") {
-            has_conflict = false;
-        }
+        let has_conflict = needed.count() > 1;
         match values.next() {
             Some((value, left_ms)) if !has_conflict => KeyRecoveryPlan::Exclusive(value, left_ms),
             _ => KeyRecoveryPlan::Guard(longest_ms),

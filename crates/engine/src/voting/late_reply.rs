@@ -22,10 +22,6 @@ pub fn is_needed<T: Ord + Copy>(
     responsive_since: &[Option<T>],
     started: T,
 ) -> bool {
-    if mutant!("late-reply-is-not-awaited") {
-        return false;
-    }
-
     let others = quorum.members().filter(|other| *other != node);
     let responsive =
         others.filter(|other| responsive_since[*other].is_some_and(|at| at <= started));

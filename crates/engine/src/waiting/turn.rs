@@ -83,9 +83,6 @@ impl Turn {
 
     /// Returns whether a release at `now` must go to an older waiter at another proxy.
     pub fn is_owed_elsewhere(&self, is_semaphore: bool, now: Duration) -> bool {
-        if mutant!("handover-passes-an-older-waiter") {
-            return false;
-        }
         let is_after_slow_job = now >= self.released_at + slow_job(is_semaphore);
         self.is_requested() || (is_after_slow_job && self.has_requester())
     }
@@ -115,7 +112,7 @@ impl Turn {
         handover_limit: u32,
         now: Duration,
     ) -> bool {
-        let was_slow = held >= slow_job(is_semaphore) && !mutant!("slow-job-keeps-the-turn");
+        let was_slow = held >= slow_job(is_semaphore);
         if !was_slow && !self.is_requested() && !self.ends_after(grants, handover_limit) {
             self.grants += grants;
             self.on_release(now);
@@ -154,7 +151,7 @@ impl Turn {
 
     /// Records whether another proxy has stored the turn request of an older waiter.
     pub fn on_requests(&mut self, has_older: bool, now: Duration) {
-        if !has_older || mutant!("turn-requests-are-ignored") {
+        if !has_older {
             self.phase = Phase::Running;
             return;
         }

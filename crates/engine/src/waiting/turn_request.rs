@@ -19,10 +19,6 @@ pub fn encode(waited: Duration) -> String {
 ///
 /// `own_wait` must be measured after the read, so that two waiters never both count as older.
 pub fn is_older(text: &str, left_ms: u64, own_wait: Duration) -> bool {
-    if mutant!("younger-waiters-go-first") {
-        return true;
-    }
-
     let age_at_write = Duration::from_millis(text.parse().unwrap_or_default());
     let since_write = REQUEST_TTL.saturating_sub(Duration::from_millis(left_ms));
     age_at_write + since_write > own_wait.saturating_add(AGE_MARGIN)

@@ -7,7 +7,6 @@ use context::{Acquisition, Answer};
 use grant::Grant;
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::lease::validity::{self, RequestTimeSpent};
-use redlockd_engine::mutant;
 use redlockd_engine::waiting::backoff::RETRY;
 use request::{AcquireError, AcquireRequest, QueuePosition, request_hash};
 
@@ -133,13 +132,7 @@ impl Acquisition<'_> {
 /// Returns whether a retry must first search for a lease of one of its earlier attempts.
 fn reclaims_before_queueing(coordinator: &Coordinator, spec: &AcquireRequest) -> bool {
     // A semaphore's retry must not take a second slot.
-    if spec.is_semaphore() {
-        return true;
-    }
-    if mutant!("retry-waits-in-queue") {
-        return false;
-    }
-    would_queue(coordinator, spec)
+    spec.is_semaphore() || would_queue(coordinator, spec)
 }
 
 fn would_queue(coordinator: &Coordinator, spec: &AcquireRequest) -> bool {

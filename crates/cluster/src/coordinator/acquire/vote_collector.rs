@@ -547,13 +547,7 @@ impl ReplyHandler for TokenBlockAckCollector {
         drop(missing);
         drop(state);
 
-        match verdict {
-            FencingTokenVerdict::LeftBehind { .. } if mutant!("later-block-fails-the-grant") => {
-                let error = NodeErrorKind::ServerError("mutant".into());
-                self.collector.conclude(VoteResult::Quorum(Err(error)));
-            }
-            _ => self.collector.validate_token(self.issued.clone()),
-        }
+        self.collector.validate_token(self.issued.clone());
     }
 }
 

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::lease::{HoldMode, LockName};
-use redlockd_engine::mutant;
 use redlockd_engine::operations::semaphore::slot_of;
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::waiting::deadlock::DeadlockCycle;
@@ -210,12 +209,8 @@ impl LocalWaitQueues {
     pub(crate) fn on_release(
         &self,
         name: &LockName,
-        mut limit_reached: bool,
+        limit_reached: bool,
     ) -> ReleaseAction<Arc<Waiter>> {
-        if mutant!("handovers-without-limit") {
-            limit_reached = false;
-        }
-
         let mut queues = self.queues();
         let mut next = queues.on_release(name, 0, limit_reached);
         let mut slot = 0;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::lease::HoldMode;
-use redlockd_engine::mutant;
 use redlockd_engine::waiting::split_wait::CONTINUATION_TIMEOUT;
 use tokio::time::Instant;
 
@@ -51,7 +50,6 @@ impl<'a> WaitingWriterMarker<'a> {
         let is_exclusive = self.spec.mode == HoldMode::Exclusive && self.spec.slots == 1;
 
         match &self.marker {
-            None if mutant!("no-writer-intent") => {}
             None if *shared_holders > 0 && is_exclusive => {
                 self.marker = Some((self.waiter_id(), self.coordinator.now()));
                 self.refresh();
@@ -65,8 +63,8 @@ impl<'a> WaitingWriterMarker<'a> {
     /// marker of the previous one.
     fn waiter_id(&self) -> Arc<str> {
         let id = match request_hash(self.spec) {
-            Some(hash) if !mutant!("writer-intent-has-a-random-id") => hash as u64,
-            _ => self.coordinator.env.random(),
+            Some(hash) => hash as u64,
+            None => self.coordinator.env.random(),
         };
         format!("{id:016x}").into()
     }
@@ -88,9 +86,6 @@ impl<'a> WaitingWriterMarker<'a> {
 
     /// Leaves the marker on the nodes for the next request of the same wait.
     pub(super) fn leave_for_next_request(&mut self) {
-        if mutant!("writer-intent-ends-with-its-request") {
-            return;
-        }
         if let Some((waiter_id, _)) = self.marker.take() {
             self.post(&waiter_id, CONTINUATION_TIMEOUT);
         }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use redlockd_engine::lease::tombstone::TombstoneKind;
 use redlockd_engine::lease::validity::{Validity, ceil_millis};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
-use redlockd_engine::mutant;
 use redlockd_engine::operations::lease_machine::ReleasedBy;
 
 use crate::coordinator::acquire::request::{LeaseRequestContext, digest};
@@ -135,9 +134,6 @@ impl Coordinator {
             try_number,
         });
 
-        if mutant!("adoption-keeps-the-old-value") {
-            return key.clone();
-        }
         LockId { value, ..key.clone() }
     }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 use redlock_types::text::format_exact_duration;
 use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity, ceil_millis};
 use redlockd_engine::lease::{HoldMode, Ttl};
-use redlockd_engine::mutant;
 use redlockd_engine::operations::lease_machine::{
     KeyStateMachine, LeaseOperation, Loss, Outcome, ReleasedBy, Verdict,
 };
@@ -82,10 +81,6 @@ impl LeaseRequest<'_> {
                 if !hold.is_zero() && key.mode == HoldMode::Exclusive && key.name == lease.name =>
             {
                 let ms = ceil_millis(hold);
-                if mutant!("kept-without-drift") {
-                    return LeaseOperation::MinimumHold(ms);
-                }
-
                 LeaseOperation::MinimumHold(ms + group.drift().drift_ms(ms))
             }
             Self::Release(by, _) => LeaseOperation::Release(by),
@@ -272,10 +267,7 @@ impl RunningLeaseRequest {
         let coordinator = &self.first.serving;
 
         // The key of a long hold outlasts the quarantine, which protects only leases.
-        let mut longest_ms = coordinator.max_ttl_ms();
-        if mutant!("hold-is-reported-as-validity") {
-            longest_ms = u64::MAX;
-        }
+        let longest_ms = coordinator.max_ttl_ms();
         validity::remaining(verdict.left_ms?.min(longest_ms), spent, coordinator.drift())
     }
 

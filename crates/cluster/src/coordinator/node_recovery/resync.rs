@@ -15,7 +15,6 @@ use redlock_types::text;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::tombstone::Tombstones;
 use redlockd_engine::membership::RecoveringNode;
-use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{self, HoldIndex};
 use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::vote_tally::ScanEligibility;
@@ -197,9 +196,6 @@ impl<'a> Resync<'a> {
                     tombstones.add(member);
                 }
 
-                if mutant!("tombstones-are-not-copied") {
-                    continue;
-                }
                 let copy = Operation::add_tombstones(members.join(" ").into(), ms, Arc::default());
                 check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
             }
@@ -232,9 +228,6 @@ impl<'a> Resync<'a> {
                 }
             }
 
-            if mutant!("hold-index-is-not-resynced") {
-                continue;
-            }
             if !page.is_empty() {
                 let copy = Operation::update_hold_index(&page);
                 check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
@@ -310,9 +303,6 @@ impl<'a> Resync<'a> {
         let mut held = self.read_all(prefix, seed).await?;
         let locks = held.len();
         held.include_names(found.names());
-        if mutant!("resync-copies-nothing") {
-            return Ok(locks);
-        }
 
         let mut blocked = self.resync_keys(found, held).await?;
         if let Some(key) = blocked.first() {

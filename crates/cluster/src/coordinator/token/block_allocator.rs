@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::fencing::next_block;
-use redlockd_engine::mutant;
 use redlockd_engine::quorum::vote_tally::VoteTally;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
@@ -130,9 +129,6 @@ impl TokenBlockAllocator {
 
 /// Returns whether a node has reserved the requested token block for this proxy.
 fn has_reserved_block(reply: &Reply) -> bool {
-    if mutant!("a-block-needs-no-quorum") {
-        return true;
-    }
     *reply == Reply::Yes
 }
 

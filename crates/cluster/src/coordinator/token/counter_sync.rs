@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::{MAX_INDEX_SIZE, RepairThresholds};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::quorum::node_incarnation::NodeSet;
@@ -35,14 +34,12 @@ pub(crate) async fn run(
 ) -> Result<(), NodeErrorKind> {
     let Some(handoff) = membership.begin_handoff() else { return Ok(()) };
 
-    if !mutant!("list-change-drops-holds") {
-        // Like a token, a hold from before the previous change may be on only half of the list.
-        let nodes = (handoff.quorum(), handoff.nodes);
-        match repair_holds(links, env, "", nodes).await {
-            // The Redis user may not access the key prefixes of other proxies.
-            Err(why) if is_denied(&why) => repair_holds(links, env, key_prefix, nodes).await?,
-            outcome => outcome?,
-        }
+    // Like a token, a hold from before the previous change may be on only half of the list.
+    let nodes = (handoff.quorum(), handoff.nodes);
+    match repair_holds(links, env, "", nodes).await {
+        // The Redis user may not access the key prefixes of other proxies.
+        Err(why) if is_denied(&why) => repair_holds(links, env, key_prefix, nodes).await?,
+        outcome => outcome?,
     }
 
     let links: Vec<&NodeLink> = handoff.nodes.iter().map(|node| &*links[node]).collect();

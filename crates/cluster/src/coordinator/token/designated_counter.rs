@@ -58,9 +58,6 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 /// rejected file is retried.
 const YIELD_TIME: Duration = Duration::from_secs(20);
 
-/// The number of fencing tokens to prefetch when a test injects the `token-before-quorum` bug.
-const MUTANT_SPARE_TOKENS: usize = 8;
-
 /// A fencing token from the counter server, with the token block that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedToken {
@@ -315,9 +312,6 @@ impl CounterServerClient {
     }
 
     fn is_current_block(&self, block_end: u64) -> bool {
-        if mutant!("later-blocks-are-not-seen") {
-            return true;
-        }
         block_end >= self.min_block_end.load(Ordering::Relaxed)
     }
 
@@ -341,11 +335,7 @@ impl CounterServerClient {
             return Ok(None);
         };
 
-        let reserved = match self.min_block_end.load(Ordering::Relaxed) {
-            latest @ 1.. if mutant!("a-block-is-given-again") => Some(latest),
-            _ => self.reserve_block(run_id).await?,
-        };
-        let Some(end) = reserved else { return Ok(None) };
+        let Some(end) = self.reserve_block(run_id).await? else { return Ok(None) };
         self.metrics.block();
         self.min_block_end.fetch_max(end, Ordering::Relaxed);
 
@@ -504,9 +494,6 @@ impl CounterServerClient {
             }
 
             queue.needs_retry = true;
-            if mutant!("token-retries-overlap") {
-                queue.needs_retry = false;
-            }
             std::mem::replace(&mut queue.in_flight, true)
         };
         if !was_in_flight {
@@ -527,7 +514,7 @@ impl CounterServerClient {
         let fence = self.clone();
         spawn_boxed(async move {
             match fence.fetch_tokens(tokens_to_request(&receivers)).await {
-                Ok(batch) => fence.distribute(&batch, receivers),
+                Ok(batch) => fence.distribute(&batch, &receivers),
                 Err(why) => fence.fail(&receivers, &why),
             }
             fence.finish_request();
@@ -544,18 +531,12 @@ impl CounterServerClient {
     fn distribute(
         &self,
         TokenBatch { last, block_end, owner }: &TokenBatch,
-        mut receivers: Vec<Arc<dyn TokenReceiver>>,
+        receivers: &[Arc<dyn TokenReceiver>],
     ) {
-        if mutant!("token-before-quorum") {
-            let mut queue = self.queue();
-            let late = queue.waiting.len().min(MUTANT_SPARE_TOKENS);
-            receivers.extend(queue.waiting.drain(..late));
-        }
-
         let Some(tokens) = fencing::token_range(*last, receivers.len()) else {
             let why =
                 format!("the counter server's value {last} does not yield valid fencing tokens");
-            return self.fail(&receivers, &NodeErrorKind::ServerError(why.into()));
+            return self.fail(receivers, &NodeErrorKind::ServerError(why.into()));
         };
 
         self.metrics.tokens(receivers.len(), *last);
@@ -571,9 +552,6 @@ impl CounterServerClient {
 
 /// Returns the number of tokens to fetch for `receivers`.
 fn tokens_to_request(receivers: &[Arc<dyn TokenReceiver>]) -> usize {
-    if mutant!("token-before-quorum") {
-        return receivers.len() + MUTANT_SPARE_TOKENS;
-    }
     if mutant!("token-handed-out-twice") {
         return receivers.len() - 1;
     }
@@ -628,7 +606,7 @@ impl ReplyHandler for TokenRequest {
         let overlaps = self.overlaps.load(Ordering::Relaxed);
         match reply {
             Reply::Tokens { last, block_end, run_id } if fence.is_current_block(block_end) => {
-                fence.distribute(&TokenBatch { last, block_end, owner: run_id }, receivers);
+                fence.distribute(&TokenBatch { last, block_end, owner: run_id }, &receivers);
             }
             Reply::Tokens { .. } | Reply::NoBlock { .. } => {
                 return fence.retry(receivers, overlaps);

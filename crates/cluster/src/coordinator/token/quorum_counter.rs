@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redlockd_engine::fencing::BUCKETS;
-use redlockd_engine::mutant;
 use redlockd_engine::quorum::vote_tally::ScanEligibility;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 
@@ -87,16 +86,13 @@ impl NodeTokenCounters {
         recovery_id: &Arc<str>,
         env: &dyn Env,
     ) -> Result<bool, NodeErrorKind> {
-        let mut pairs: Vec<String> = self
+        let pairs: Vec<String> = self
             .numbers
             .iter()
             // The base stands for every bucket that is not above it.
             .filter(|(_, number)| **number > self.base)
             .map(|(bucket, number)| format!("{bucket}={number}"))
             .collect();
-        if mutant!("counters-are-not-brought-up") {
-            pairs.clear();
-        }
 
         // Without any buckets, send one call for the base alone.
         let mut parts: Vec<&[String]> = pairs.chunks(BUCKETS_PER_CALL).collect();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use redlockd_engine::lease::validity::vote_timeout;
 use redlockd_engine::mutant;
-use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 
 use super::operation_queue::{QueueEntry, Reachability};
@@ -76,12 +76,6 @@ impl NodeLink {
     /// Their results are reported as unknown, because the script might have failed halfway and kept
     /// its earlier writes.
     pub(super) fn fail_rejected_batch(&self, batch: &[QueueEntry], error: Arc<str>) {
-        if mutant!("error-is-refusal") {
-            let refusal = Reply::Other(StoredLock::default());
-            for entry in batch {
-                entry.reply_to.on_reply(self.index, refusal.clone(), None);
-            }
-        }
         self.fail_batch(batch, &NodeErrorKind::ServerError(error), true);
     }
 
@@ -107,9 +101,6 @@ impl NodeLink {
     /// Puts the lock releases from a failed batch back in the queue. Unlike other operations,
     /// releases are safe to repeat.
     pub(super) fn requeue_releases(&self, batch: Vec<QueueEntry>) {
-        if mutant!("release-is-not-sent-again") {
-            return;
-        }
         self.queue
             .requeue_entries(batch.into_iter().filter_map(QueueEntry::into_release).collect());
     }

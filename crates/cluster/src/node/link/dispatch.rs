@@ -11,7 +11,6 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use futures::future::BoxFuture;
-use redlockd_engine::mutant;
 use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 
@@ -208,12 +207,7 @@ impl NodeLink {
                 sent.iter().flat_map(|batch| batch.entries.iter()).map(|entry| &*entry.op),
             );
             let Some(keys) = keys else { return pending().await };
-            let batch = if mutant!("batches-overlap-on-one-key") {
-                self.queue.take_if_all(MAX_BATCH, |_| true)
-            } else {
-                self.queue.take_if_all(MAX_BATCH, |op| keys.allows(op))
-            };
-            match batch {
+            match self.queue.take_if_all(MAX_BATCH, |op| keys.allows(op)) {
                 None => return pending().await,
                 // All its entries were cancelled.
                 Some(batch) if batch.is_empty() => {}

@@ -5,7 +5,6 @@ use std::mem::discriminant;
 use std::sync::atomic::Ordering;
 
 use redlockd_engine::membership::VoteStatus;
-use redlockd_engine::mutant;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::time::Instant;
 
@@ -19,7 +18,7 @@ impl NodeLink {
     pub(super) fn record_response(&self, stage: CallTimeoutState, sent_at: Instant) {
         if stage != CallTimeoutState::Overdue {
             // An overlapping call can close the breaker before its health checks have started.
-            if self.is_suspended() && !mutant!("closed-breaker-leaves-the-node-down") {
+            if self.is_suspended() {
                 self.set_reach(Reachability::Up);
             }
             self.consecutive_timeouts.store(0, Ordering::Relaxed);

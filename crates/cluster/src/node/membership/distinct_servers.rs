@@ -44,9 +44,6 @@ impl DistinctServers {
 
     /// Forgets the last server of `node`, unless that server has `run_id`.
     pub(super) fn forget_if_changed(&mut self, node: NodeIndex, run_id: &str) {
-        if mutant!("previous-server-stays-registered") {
-            return;
-        }
         if self.by_node.get(&node).is_some_and(|server| *server.run_id != *run_id) {
             self.forget(node);
         }

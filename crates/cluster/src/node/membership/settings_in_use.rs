@@ -12,7 +12,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::membership::Announcement;
-use redlockd_engine::mutant;
 use redlockd_engine::nodes::membership_record::IncarnationId;
 use tokio::time::Instant;
 
@@ -43,12 +42,8 @@ impl SettingsInUseAnnouncer {
         &self,
         now: Instant,
         probe_interval: Duration,
-        mut settings: SettingsInUse,
+        settings: SettingsInUse,
     ) -> Vec<Operation> {
-        if mutant!("new-incarnation-gets-no-announcement") {
-            settings.incarnation = None;
-        }
-
         let ttl = ANNOUNCEMENT_TTL.max(INTERVAL_DIVISOR * probe_interval);
         let mut last = self.0.lock();
         if let Some((sent, sent_at)) = &*last
@@ -61,7 +56,7 @@ impl SettingsInUseAnnouncer {
         let mut writes =
             Vec::from_iter(settings.announcements.iter().map(|it| write(it.key(), ttl)));
         // A full server accepts a deletion, and then all further writes of the same script.
-        if !writes.is_empty() && !mutant!("full-server-gets-no-announcement") {
+        if !writes.is_empty() {
             writes.insert(0, write(PROBE_KEY, Duration::ZERO));
         }
         *last = Some((settings, now));

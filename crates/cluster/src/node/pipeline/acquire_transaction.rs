@@ -22,7 +22,6 @@
 
 use parking_lot::Mutex;
 use redlockd_engine::fencing::BUCKETS;
-use redlockd_engine::mutant;
 
 use crate::node::reserved_keys::COUNTERS_KEY;
 use crate::node::wire::resp::{self, RespReply, RespValue};
@@ -264,9 +263,6 @@ fn decode_acquire(
         (Some(RespValue::Done), Some(Some(RespValue::Integer(number))), Some(base)) => {
             match u64::try_from(number) {
                 Ok(number) if number > base => AcquireResult::Counted(number),
-                Ok(number) if mutant!("native-count-ignores-the-base") => {
-                    AcquireResult::Counted(number)
-                }
                 _ => AcquireResult::BelowBase(base.saturating_add(1)),
             }
         }

@@ -287,7 +287,7 @@ impl DataLossDetector {
         }
         let evictions = self.evictions();
         // A server that cannot evict now may have done so while no proxy was connected.
-        let has_evicted = evictions.latest > Some(0) && !mutant!("earlier-evictions-are-ignored");
+        let has_evicted = evictions.latest > Some(0);
         (self.may_evict.load(Ordering::Relaxed) || has_evicted)
             && (!evictions.has_baseline || evictions.latest != evictions.accounted)
     }
@@ -313,9 +313,8 @@ impl DataLossDetector {
     /// [`Self::write_statistics_reads`].
     pub(super) fn write_eviction_check(&self, out: &mut Vec<u8>, statistics: &[RespReply]) {
         let evictions = self.evictions();
-        let keeps_baseline = !evictions.may_lose_baseline || mutant!("baseline-is-never-evicted");
         let assumed = match evictions.accounted {
-            Some(count) if keeps_baseline => count.to_string(),
+            Some(count) if !evictions.may_lose_baseline => count.to_string(),
             _ => "0".to_owned(),
         };
         let run_id = self.run_id.get().map_or("", |run_id| run_id);

@@ -167,12 +167,8 @@ impl PipelinePlanner {
 
     fn is_opaque(&self) -> bool {
         // Several nodes would disagree on every token, which costs each grant a second round.
-        let is_only_node =
-            self.is_only_node.load(Ordering::Relaxed) || mutant!("several-nodes-are-opaque");
+        let is_only_node = self.is_only_node.load(Ordering::Relaxed);
         let hides_failovers = is_only_node && self.monitor.lacks_replication_id();
-        if mutant!("anonymous-server-is-not-opaque") && !hides_failovers {
-            return false;
-        }
         self.is_lock_node && (hides_failovers || self.is_sharded || self.monitor.is_anonymous())
     }
 

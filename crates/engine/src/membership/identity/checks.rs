@@ -86,10 +86,6 @@ impl MembershipView {
     /// `replid`.
     #[doc(hidden)]
     pub fn is_primary_of(&self, node: NodeIndex, replid: &str) -> bool {
-        if mutant!("any-replica-is-gone") {
-            return true;
-        }
-
         // Another database of the same server has the replication ID, but not the cluster ID.
         let has_cluster_id =
             self.cluster_id().is_some() && self.identity.stored_id(node) == self.cluster_id();
@@ -102,8 +98,7 @@ impl MembershipView {
             // A wrong DNS answer can have led this view to a server that is not the one in use.
             let in_use = self.server_in_use(node, IncarnationId::NONE);
             let is_in_use = in_use.is_none_or(|(entry, _)| endpoint == Some(&entry.endpoint));
-            self.identity.accepted_endpoint(node) == endpoint
-                && (is_in_use || mutant!("reload-trusts-a-wrong-dns-answer"))
+            self.identity.accepted_endpoint(node) == endpoint && is_in_use
         })
     }
 
@@ -175,7 +170,7 @@ impl MembershipView {
         };
         let conditions = FollowConditions {
             takes_any_name: self.options.is_only_node_unnamed && self.resumes(),
-            accepts_silence: self.resumes() || mutant!("silence-counts-under-wait"),
+            accepts_silence: self.resumes(),
             may_have_valid_leases: self.may_have_valid_leases(now),
         };
 

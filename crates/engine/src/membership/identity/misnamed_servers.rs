@@ -16,10 +16,6 @@ const MAX_STALE_DNS_TIME: Duration = Duration::from_secs(600);
 impl Identity {
     /// Returns whether the node's server has voted for so long that its name must be right.
     pub(crate) fn has_established_name(&self, node: NodeIndex) -> bool {
-        if mutant!("established-server-is-renamed") {
-            return false;
-        }
-
         let server = &self.servers[node];
         server.voting_since.is_some_and(|since| server.read_at >= since + MAX_STALE_DNS_TIME)
     }
@@ -76,10 +72,6 @@ impl Identity {
 
     /// Returns whether any server has an in-use entry for the server of `reading`.
     fn is_used_under_stored_name(&self, reading: &IdentityReading) -> bool {
-        if mutant!("server-in-use-is-renamed") {
-            return false;
-        }
-
         let incarnation = reading.record.as_ref().map(|record| record.id);
         let readings = (0..self.servers.len()).filter_map(|node| self.reading(node));
         readings.flat_map(|other| &other.in_use).any(|entry| {

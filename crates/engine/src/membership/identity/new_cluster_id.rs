@@ -30,8 +30,8 @@ impl EndpointTests {
     fn show_stopped_server(&self, accepts_silence: bool) -> bool {
         match self.status {
             EndpointStatus::Refusing => true,
-            EndpointStatus::Silent if accepts_silence && !mutant!("silence-never-counts") => {
-                self.last_at >= self.first_at + SILENCE_TIMEOUT || mutant!("silence-counts-at-once")
+            EndpointStatus::Silent if accepts_silence => {
+                self.last_at >= self.first_at + SILENCE_TIMEOUT
             }
             EndpointStatus::Silent | EndpointStatus::Accepting => false,
         }
@@ -187,7 +187,7 @@ impl Identity {
             .any(|(_, reading)| reading.endpoint == *endpoint && reading.identity.node != *name);
 
         let tests = self.history.tests.get(endpoint);
-        (is_other_node && !mutant!("inherited-address-blocks-a-new-id"))
+        is_other_node
             || tests.is_some_and(|tests| tests.show_stopped_server(conditions.accepts_silence))
             || self.readings_with(Some(id)).any(|(_, reading)| reading.endpoint == *endpoint)
     }
@@ -223,8 +223,7 @@ impl Identity {
         quorum: Quorum,
     ) -> bool {
         let Some(id) = reading.identity.cluster else { return false };
-        let is_created = id.was_created_from(self.seed) && !mutant!("losing-id-stays-refused");
-        let is_own = self.history.previous == Some(id) || is_created;
+        let is_own = self.history.previous == Some(id) || id.was_created_from(self.seed);
         is_own
             && self.cluster_id.is_some()
             && self.servers[node].accepted.as_ref() == Some(&reading.endpoint)

@@ -54,7 +54,7 @@ impl MembershipView {
     /// with the same cluster ID, such as its promoted replica.
     pub(super) fn follows_only_node(&self, previous: &Self, is_retry: bool) -> bool {
         // Sooner or later, a retry coincides with a pause of the old server.
-        if is_retry && !mutant!("retry-follows-the-only-node") {
+        if is_retry {
             return false;
         }
 

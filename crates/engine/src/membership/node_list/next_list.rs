@@ -90,9 +90,6 @@ impl MembershipView {
             return Err(ListChangeBlocker::NoTarget);
         }
 
-        if mutant!("stray-proxy-changes-the-list") {
-            return Ok(&self.cluster.nodes);
-        }
         if !self.settings.unused().nodes {
             return Err(ListChangeBlocker::InUse);
         }

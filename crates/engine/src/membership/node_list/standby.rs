@@ -99,10 +99,6 @@ impl MembershipView {
 
     /// Returns whether a node without a member's record may get this cluster's standby record.
     fn may_claim_as_standby(&self, node: NodeIndex) -> bool {
-        if mutant!("no-standby-records") {
-            return false;
-        }
-
         // Leave the standby record of another cluster alone, or the two would take turns.
         let names = self.lists.names();
         let is_ours = self

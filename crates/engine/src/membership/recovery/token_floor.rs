@@ -35,10 +35,6 @@ impl MembershipView {
     /// than a clock.
     #[doc(hidden)]
     pub fn token_floor(&self, now: Duration) -> u64 {
-        if mutant!("seen-tokens-are-forgotten") {
-            return 0;
-        }
-
         let SeenToken { number, seen_at } = self.highest_token;
         let allowance = now.saturating_sub(seen_at).min(MAX_ALLOWANCE);
 

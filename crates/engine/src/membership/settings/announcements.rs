@@ -49,9 +49,6 @@ impl Announcement {
     }
 
     fn refresh_timeout(self) -> Duration {
-        if mutant!("brief-absence-is-enough") {
-            return Duration::ZERO;
-        }
         if self == Self::Wait { WAIT_REFRESH_TIMEOUT } else { REFRESH_TIMEOUT }
     }
 }
@@ -119,9 +116,6 @@ impl AnnouncementWatch {
         } else {
             known.absent_since.get_or_insert(now);
         }
-        if mutant!("lost-announcement-has-expired") {
-            known.expires_at = now;
-        }
     }
 
     /// Returns whether the latest readings show that no running proxy makes the announcement.
@@ -149,7 +143,7 @@ fn is_reliable(
     reading: &AnnouncementReading,
     previous: Option<IncarnationId>,
 ) -> bool {
-    if !reading.accepts_writes && !mutant!("full-server-shows-absence") {
+    if !reading.accepts_writes {
         return false;
     }
     // A change of the policy needs no votes, so that it can end a quarantine.
@@ -158,11 +152,11 @@ fn is_reliable(
     }
 
     let is_evicting = reading.since_eviction.is_some_and(|time| time <= MAX_READING_GAP);
-    if is_evicting && !mutant!("evicting-server-shows-absence") {
+    if is_evicting {
         // `resume` is the remedy for an evicting cache, where each eviction starts an incarnation.
-        return announcement == Announcement::Wait && !mutant!("evictions-prevent-resume");
+        return announcement == Announcement::Wait;
     }
-    reading.incarnation == previous || mutant!("flushed-server-shows-absence")
+    reading.incarnation == previous
 }
 
 impl MembershipView {
@@ -176,8 +170,7 @@ impl MembershipView {
     /// Returns the announcements that keep this proxy from changing a stored setting.
     #[doc(hidden)]
     pub fn opposing_announcements(&self) -> Vec<Announcement> {
-        let may_change =
-            !self.options.is_bootstrap_command || mutant!("bootstrap-changes-the-policy");
+        let may_change = !self.options.is_bootstrap_command;
         let policy = (may_change && self.wants_resume()).then_some(Announcement::Wait);
         self.wanted_changes().announcements().chain(policy).collect()
     }

@@ -135,9 +135,6 @@ impl MembershipView {
 
         let recent = self
             .members()
-            .filter(|node| {
-                !mutant!("resumption-ignores-a-stopped-node") || self.nodes[*node].is_reachable()
-            })
             .filter(|node| now < self.nodes[*node].last_reply_at() + MAX_CLOCK_READING_AGE);
         let latest_ms = recent.map(|node| self.now_ms(node, now)).max().unwrap_or_default();
         latest_ms.saturating_mul(1_000)
@@ -189,10 +186,8 @@ impl MembershipView {
     /// locking, and `resume` accepts lost locks instead.
     #[doc(hidden)]
     pub fn clock_step_wait_ms(&self, step_ms: u64) -> u64 {
-        let resumes =
-            (self.resumes() && self.is_policy_stored()) || mutant!("clock-step-resumes-under-wait");
-        let is_alone = self.has_one_node() || mutant!("clock-step-resumes-on-any-node");
-        if resumes && is_alone { step_ms.min(MAX_CLOCK_STEP_WAIT_MS) } else { step_ms }
+        let resumes = self.resumes() && self.is_policy_stored();
+        if resumes && self.has_one_node() { step_ms.min(MAX_CLOCK_STEP_WAIT_MS) } else { step_ms }
     }
 
     /// Remembers the recovery `joining` if `resume` would shorten its wait after a clock step.

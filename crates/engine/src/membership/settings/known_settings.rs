@@ -57,10 +57,6 @@ impl KnownSettings {
 
     /// Merges the `max_ttl` of a record. Returns whether it exceeds all known values.
     pub(in crate::membership) fn learn_max_ttl(&mut self, max_ttl_ms: u64) -> bool {
-        if mutant!("longest-ttl-is-not-read") {
-            return false;
-        }
-
         let is_larger = max_ttl_ms > self.largest_ms;
         self.largest_ms = self.largest_ms.max(max_ttl_ms);
         is_larger
@@ -73,11 +69,6 @@ impl KnownSettings {
         largest_ms: Option<u64>,
         has_intact_quorum: bool,
     ) {
-        if mutant!("longest-ttl-is-not-read") {
-            self.has_intact_quorum = false;
-            return;
-        }
-
         if let Some(largest_ms) = largest_ms {
             // No node has lost a higher value, so one that this proxy remembers has been lowered.
             self.largest_ms = largest_ms;
@@ -88,9 +79,6 @@ impl KnownSettings {
     /// Updates the grant limit from the smallest limit in the listed records.
     pub(super) fn review_grant_limit(&mut self, smallest_ms: u64) {
         self.grant_limit_ms = smallest_ms.min(self.pins.ttl_limit_ms().unwrap_or(u64::MAX));
-        if mutant!("longest-ttl-is-not-read") {
-            self.grant_limit_ms = u64::MAX;
-        }
     }
 
     /// Notes that all nodes store the pinned `max_ttl`, so that longer leases can only expire.
@@ -163,11 +151,7 @@ impl KnownSettings {
     /// Returns the time until all leases that exceed a lowered `max_ttl` have expired. Returns
     /// `None` while some node has not stored the new limit.
     pub(super) fn lowering_left(&self, now: Duration) -> Option<Duration> {
-        let mut wait = self.quarantine();
-        if mutant!("max-ttl-is-lowered-at-once") {
-            wait = Duration::ZERO;
-        }
-        Some(self.limit_stored_since?.saturating_add(wait).saturating_sub(now))
+        Some(self.limit_stored_since?.saturating_add(self.quarantine()).saturating_sub(now))
     }
 
     /// Returns the `max_ttl` that should replace `stored_ms` if all nodes can store it now.

@@ -37,10 +37,6 @@ impl ServedLockNames {
     /// A key that is migrating between groups is included only if `is_migration_copy` is set, which
     /// means that the operation is sent to both groups.
     pub fn includes(&self, key: &str, is_migration_copy: bool) -> bool {
-        if mutant!("any-table-is-accepted") {
-            return true;
-        }
-
         let name = key.strip_prefix(&*self.key_prefix).unwrap_or(key);
         match self.routes.place(name) {
             None => self.group.is_empty(),
@@ -112,9 +108,6 @@ impl MembershipView {
     /// That applies to the default group of a cluster that has lost every routing table. The first
     /// node to rejoin then stores the configured table.
     pub(in crate::membership) fn must_restore_table(&self) -> bool {
-        if mutant!("lost-table-is-not-restored") {
-            return false;
-        }
         self.others_have_no_table && self.has_lost_everything()
     }
 

@@ -104,10 +104,6 @@ impl MembershipView {
     /// A lower value shortens the wait for the next change, so the previous list's leases must
     /// expire first. The last of them starts when the node stops voting for that list.
     pub(super) fn lowering_delay(&self, node: NodeIndex, limit_ms: u64) -> Duration {
-        if mutant!("lowering-hastens-the-next-step") {
-            return Duration::ZERO;
-        }
-
         let Some(record) = self.record(node) else { return Duration::ZERO };
         let last_vote_ms = record.listed_ms.saturating_add(self.with_drift_ms(record.max_ttl_ms));
         let last_expiry_ms = last_vote_ms.saturating_add(self.with_drift_ms(limit_ms));

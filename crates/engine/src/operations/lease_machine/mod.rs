@@ -233,13 +233,8 @@ impl KeyStateMachine {
             return;
         }
 
-        if step == LeaseOperationStep::Primary
-            && let Some(ttl) = self.operation.ttl()
-        {
+        if step == LeaseOperationStep::Primary && self.operation.ttl().is_some() {
             match &reply {
-                Reply::Absent if mutant!("renewal-counts-healed-nodes") => {
-                    reply = Reply::Held { left_ms: ttl.as_millis() }
-                }
                 Reply::Absent => self.missing.extend(node_us.map(|node_us| (node, node_us))),
                 Reply::Other(stored)
                     if stored.sharers > 0
@@ -286,10 +281,6 @@ impl KeyStateMachine {
 
     fn start_fallback(&mut self, request: NodeRequest, actions: &mut Vec<DriverAction>) {
         debug_assert!(!self.used_fallback, "an operation has at most one fallback");
-
-        if mutant!("renewal-deletes-when-lost") && self.operation.ttl().is_some() {
-            actions.push(DriverAction::Notify(GroupRole::Serving, NodeRequest::Leave));
-        }
 
         self.votes.reopen();
         self.step = Some(LeaseOperationStep::Fallback);
@@ -351,10 +342,6 @@ impl KeyStateMachine {
     }
 
     fn tombstone_after_quorum(&self) -> Option<TombstoneKind> {
-        if mutant!("no-tombstones") {
-            return None;
-        }
-
         // `start` has already sent the tombstone of a deletion.
         self.operation.tombstone().filter(|kind| *kind != TombstoneKind::Deleted)
     }
@@ -445,15 +432,9 @@ impl KeyStateMachine {
         if self.is_applied
             && let Some(ttl) = self.operation.ttl()
         {
-            if mutant!("moving-lease-stays-behind") {
-                return None;
-            }
             return Some(NodeRequest::Copy(self.verdict.mode(), ttl));
         }
 
-        if mutant!("checked-lease-stays-behind") {
-            return None;
-        }
         if self.verdict.left_ms.is_some() { Some(NodeRequest::Check) } else { None }
     }
 
@@ -467,9 +448,6 @@ impl KeyStateMachine {
     }
 
     fn send_destination_tombstone(kind: TombstoneKind, actions: &mut Vec<DriverAction>) {
-        if mutant!("destination-gets-no-tombstone") {
-            return;
-        }
         actions.push(DriverAction::Notify(GroupRole::Destination, NodeRequest::Tombstone(kind)));
     }
 

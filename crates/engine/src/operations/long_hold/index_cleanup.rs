@@ -45,9 +45,6 @@ impl HoldIndex {
     fn replace_with_marker(&self, hash: u128, hold_ms: u64) -> IndexUpdate {
         let ms = self.endings(hash).map(|(_, member)| member.left_ms).fold(hold_ms, u64::max);
         let mut update = vec![(OVERFLOW_MARKER.into(), ms.max(1))];
-        if mutant!("pruning-leaves-no-marker") {
-            update.clear();
-        }
 
         update.extend(self.remove_tombstones(hash));
         update
@@ -114,9 +111,6 @@ impl LockValuesByNode<'_> {
     /// Returns the writes that store a lease's tombstone, if a quorum lacks the lease and a node
     /// that was read lacks the tombstone.
     fn missing_tombstone(&self, hash: u128, hold_ms: u64) -> Option<IndexUpdate> {
-        if mutant!("ended-hold-gets-no-tombstone") {
-            return None;
-        }
         if !self.has_voting_quorum(|content| self.lacks(content, hash)) {
             return None;
         }

@@ -12,9 +12,6 @@ use crate::quorum::Quorum;
 use crate::quorum::node_incarnation::NodeSet;
 
 fn are_all_nodes(voters: NodeSet, quorum: Quorum) -> bool {
-    if mutant!("marker-deletion-needs-only-a-quorum") {
-        return true;
-    }
     voters.count() == quorum.listed()
 }
 
@@ -31,9 +28,6 @@ impl HoldIndex {
         if !self.was_pruned || !are_all_nodes(voters, quorum) {
             return false;
         }
-        if mutant!("marker-deletion-ignores-other-prefixes") {
-            return true;
-        }
         self.keys().all(|key| key.starts_with(key_prefix))
     }
 }
@@ -46,9 +40,6 @@ impl LockValuesByNode<'_> {
     pub fn allows_marker_deletion(&self, longest_lease_ms: u64) -> bool {
         if !are_all_nodes(self.nodes.voters(Option::is_some), self.nodes.quorum()) {
             return false;
-        }
-        if mutant!("marker-deletion-ignores-leftover-copies") {
-            return true;
         }
 
         let mut holds = self.stored().filter_map(|(_, stored)| {

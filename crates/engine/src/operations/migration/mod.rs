@@ -62,10 +62,7 @@ pub enum MigrationStep {
 /// Returns the next step. After `Exchange` and `RaiseCounter`, update `state` and call it again.
 pub fn next_step(state: &MigrationState) -> MigrationStep {
     let both_ready = state.source_is_ready && state.destination_is_ready;
-    let mut has_aged = state.phase_age >= state.longest_lease;
-    if mutant!("move-ends-early") && state.phase == MigrationPhase::DualWrite {
-        has_aged = true;
-    }
+    let has_aged = state.phase_age >= state.longest_lease;
 
     let advance = MigrationStep::Publish(MigrationTransition::Advance);
     match state.phase {
@@ -82,10 +79,6 @@ pub fn next_step(state: &MigrationState) -> MigrationStep {
 }
 
 fn after_raise(state: &MigrationState, step: MigrationStep) -> MigrationStep {
-    if mutant!("moved-counter-is-not-raised") {
-        return step;
-    }
-
     if state.counter_is_raised { step } else { MigrationStep::RaiseCounter }
 }
 
@@ -103,9 +96,6 @@ fn next_ballot_step(state: &MigrationState) -> MigrationStep {
             return MigrationStep::Wait;
         }
     };
-    if mutant!("abort-without-ballot") && state.wants_abort {
-        return MigrationStep::Publish(MigrationTransition::Abort);
-    }
 
     // Only rounds that a quorum stores may be built on.
     if ballot != written {
@@ -115,21 +105,14 @@ fn next_ballot_step(state: &MigrationState) -> MigrationStep {
         return MigrationStep::Publish(outcome);
     }
 
-    let mut wants_abort = state.wants_abort;
-    if mutant!("migration-never-aborts") {
-        wants_abort = false;
-    }
     // Every proxy completes a ballot that has begun.
     let has_begun = ballot != CommitVoteCounters::default();
-    if has_begun || wants_abort {
+    if has_begun || state.wants_abort {
         return MigrationStep::Exchange(ballot.next_round());
     }
 
     // Every lease that the destination lacks has expired once a quorum has copied for this long.
-    let mut is_copied = quorum_age >= state.longest_lease;
-    if mutant!("move-ends-early") {
-        is_copied = true;
-    }
+    let is_copied = quorum_age >= state.longest_lease;
     if !state.destination_is_ready || !is_copied {
         return MigrationStep::Wait;
     }

@@ -69,13 +69,10 @@ impl LockHolderQuery {
         &mut self,
         node: NodeIndex,
         reply: Reply,
-        mut vote: Option<MembershipProof>,
+        vote: Option<MembershipProof>,
     ) -> Option<LockOccupancy> {
         if self.decided {
             return None;
-        }
-        if mutant!("recovering-node-counts-as-free") {
-            vote = Some(MembershipProof::default());
         }
 
         self.replies.record(node, Some(reply), vote);

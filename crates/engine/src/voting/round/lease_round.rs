@@ -93,13 +93,7 @@ impl LeaseRound {
         reply: Reply,
         mut vote: Option<MembershipProof>,
     ) {
-        if mutant!("renewals-need-not-agree") && vote.is_some() {
-            vote = Some(MembershipProof::default());
-        }
         if mutant!("non-voters-confirm") && holds(&reply) {
-            vote = Some(MembershipProof::default());
-        }
-        if mutant!("recovering-node-denies") && !holds(&reply) {
             vote = Some(MembershipProof::default());
         }
 
