@@ -17,7 +17,8 @@ kind: Kustomization
 resources: [../kubernetes, redis.yaml]
 patches:
   - path: proxies.yaml
-  # Pods of 0.1.4 mount the ConfigMap `redlockd`, and must never start with these Redis addresses.
+  # A pod that mounts the ConfigMap `redlockd` must never start with these Redis addresses. See
+  # "Upgrading kubernetes-small" in CHANGELOG.md.
   - target: {kind: ConfigMap, name: redlockd}
     patch: |
       - {op: replace, path: /metadata/name, value: redlockd-small}

@@ -33,8 +33,8 @@ metadata:
   name: redlockd
 spec:
   replicas: 2
-  # A selector is immutable, so this label makes `kubectl apply` reject a Deployment of 0.1.4. That
-  # version uses other Redis servers, and a rolling update would run two lock services at once.
+  # A selector is immutable, so this label makes `kubectl apply` reject a Deployment without it. That
+  # one uses other Redis servers, and a rolling update would run two lock services at once.
   selector:
     matchLabels: {app.kubernetes.io/component: proxy}
   template:

@@ -172,10 +172,10 @@ mod tests {
 
     #[test]
     fn only_a_loss_since_the_last_release_fails() {
-        let releases = vec![release("0.1.0", 500), release("0.1.1", 1_000)];
+        let releases = vec![release("0.1.9", 500), release("0.2.0", 1_000)];
         let baseline = InstructionBaseline { releases, ..InstructionBaseline::default() };
         let compare = |counted| baseline.compare_with_releases(Workload::Sequential, counted);
-        assert_eq!(compare(1_050).0, "+110.0 % since 0.1.0, +5.0 % since 0.1.1");
+        assert_eq!(compare(1_050).0, "+110.0 % since 0.1.9, +5.0 % since 0.2.0");
         assert_eq!([800, 1_050, 1_051].map(|counted| compare(counted).1), [false, false, true]);
     }
 
@@ -192,7 +192,7 @@ mod tests {
         let figures = InstructionBaseline {
             compiler: "rustc 1".to_owned(),
             instructions: [("codec".to_owned(), 17)].into(),
-            releases: vec![release("0.1.0", 16)],
+            releases: vec![release("0.1.9", 16)],
         };
         figures.write(&path).expect("failed to write the baseline file");
         assert_eq!(InstructionBaseline::read(&path), Ok(figures.clone()));
