@@ -15,8 +15,8 @@ WIDTH, LABEL_WIDTH, TOP, ROW_HEIGHT = 760, 350, 62, 26
 TICKS = (0.25, 0.5, 1, 2, 4, 8, 16)
 #: The label of each target that is compared with rslock.
 TARGETS = {"stream": "Session", "tonic": "Unary calls from tonic"}
-#: The names of the throughput rows that compare a client with itself.
-SELF_COMPARISONS = ("go-wait", "relay")
+#: The name of the throughput row that compares a client with itself.
+SELF_COMPARISON = "relay"
 
 
 class Bar(NamedTuple):
@@ -39,7 +39,7 @@ def suite_bars(results: dict[str, Any]) -> list[Bar]:
 
 def client_bars(rows: list[dict[str, Any]]) -> list[Bar]:
     """Returns the loopback comparisons of the client libraries with their languages' Redlock libraries."""
-    compared = (row for row in rows if row["unit"] == "cycles/s" and row["name"] not in SELF_COMPARISONS)
+    compared = (row for row in rows if row["unit"] == "cycles/s" and row["name"] != SELF_COMPARISON)
     on_loopback = (row for row in compared if "distances" not in row["title"])
     return [
         Bar(row["title"].replace(" over ", " vs. ").replace("caller", "client"), row["ratio"]) for row in on_loopback

@@ -11,7 +11,8 @@ import shlex
 import sys
 from collections.abc import AsyncIterator
 
-from servers import ROOT, BenchmarkError, clean_environment
+from harness import inherited_variables
+from servers import ROOT, BenchmarkError
 from workers import SOURCES, build_go_program, build_java_client, install_python
 
 # Seconds for which a driver may stay silent while a command is in flight, including its startup.
@@ -96,7 +97,7 @@ class AsyncDriver:
 @contextlib.asynccontextmanager
 async def start_driver(command: list[str], proxy: str) -> AsyncIterator[AsyncDriver]:
     """Runs a driver until the block ends, and then raises `BenchmarkError` if any call failed."""
-    pipe, environment = asyncio.subprocess.PIPE, {**clean_environment(), "REDLOCKD_SERVER": proxy}
+    pipe, environment = asyncio.subprocess.PIPE, {**inherited_variables(), "REDLOCKD_SERVER": proxy}
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, env=environment)
     assert process.stdin and process.stdout
     driver = AsyncDriver(process.stdin)

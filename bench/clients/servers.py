@@ -9,12 +9,11 @@ import signal
 import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from harness import CheckFailed, Redis, Sandbox
+from harness import CheckFailed, Redis, Sandbox, get, inherited_variables, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 NODE_COUNT = 5
@@ -62,15 +61,10 @@ def run_benchmark(main: Callable[[], None]) -> None:
         sys.exit(f"error: {error}")
 
 
-def clean_environment() -> dict[str, str]:
-    """Returns the environment without the caller's redlockd settings."""
-    return {name: value for name, value in os.environ.items() if not name.startswith("REDLOCK")}
-
-
 @contextlib.contextmanager
 def running(command: list[str], stdin: int | None = None, stdout: int | None = None) -> Iterator[subprocess.Popen[str]]:
     """Runs a process until the block ends. The caller's redlockd settings do not apply to it."""
-    with subprocess.Popen(command, stdin=stdin, stdout=stdout, env=clean_environment(), text=True) as process:
+    with subprocess.Popen(command, stdin=stdin, stdout=stdout, env=inherited_variables(), text=True) as process:
         try:
             yield process
         finally:
@@ -126,19 +120,8 @@ def start_proxy(binary: str, node_ports: list[int], *options: str) -> Iterator[t
         if not line.startswith("listening on "):
             raise BenchmarkError(f"{binary} did not start; see its error above")
 
-        _wait_until_ready(line.split()[5])
+        wait_until(lambda: get(f"http://{line.split()[5]}/readyz", START_TIMEOUT), "the proxy is ready", START_TIMEOUT)
         yield proxy.pid, f"http://{line.split()[2]}"
-
-
-def _wait_until_ready(address: str) -> None:
-    """Waits until the proxy with this metrics address can grant locks."""
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    deadline = time.monotonic() + START_TIMEOUT
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError), opener.open(f"http://{address}/readyz", timeout=START_TIMEOUT):
-            return
-        time.sleep(0.02)
-    raise BenchmarkError(f"the proxy did not become ready within {START_TIMEOUT} s")
 
 
 @contextlib.contextmanager

@@ -22,17 +22,16 @@ type cycle func(name string, work func(token uint64)) (isGranted bool, err error
 // sides holds the constructor of each side. redsync.go adds the peer, so that ../check can compile
 // this file without downloading it.
 var sides = map[string]func(proxy string, ports []string) cycle{
-	"redlockd":      func(proxy string, _ []string) cycle { return connectRedlockd(proxy, 0) },
-	"redlockd-wait": func(proxy string, _ []string) cycle { return connectRedlockd(proxy, 5*time.Second) },
+	"redlockd": connectRedlockd,
 }
 
-func connectRedlockd(proxy string, wait time.Duration) cycle {
+func connectRedlockd(proxy string, _ []string) cycle {
 	client, err := redlockd.New(redlockd.Config{Servers: []string{proxy}})
 	if err != nil {
 		log.Fatal(err)
 	}
 	return func(name string, work func(uint64)) (bool, error) {
-		_, lease, ok, err := client.TryLock(context.Background(), name, redlockd.Options{TTL: ttl, Wait: wait})
+		_, lease, ok, err := client.TryLock(context.Background(), name, redlockd.Options{TTL: ttl})
 		if !ok {
 			return false, err
 		}
