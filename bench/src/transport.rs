@@ -11,7 +11,7 @@ use http::{HeaderValue, Uri};
 use redlockd::client::address::{Calls, Credentials, Proxy};
 use redlockd::client::connection::OpenError;
 use redlockd_cli::{CliError, connect_error};
-use redlockd_cluster::tls::nodes::{NodeTls, TlsFiles};
+use redlockd_redis::tls::nodes::{NodeTls, TlsFiles};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;

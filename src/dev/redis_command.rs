@@ -4,8 +4,8 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use redlockd_cluster::node::wire::resp;
-use redlockd_cluster::node::wire::resp::RespValue;
+use redlockd_redis::node::wire::resp;
+use redlockd_redis::node::wire::resp::RespValue;
 
 /// Sends one command on a new connection and returns the reply as a flat list of strings.
 ///

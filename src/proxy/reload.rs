@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::file_access::off_thread;
 use redlockd_cluster::groups::NodeGroupRouter;
-use redlockd_cluster::tls::server::ServerTls;
 use redlockd_engine::membership::preflight::PLAINTEXT_TOKENS;
+use redlockd_redis::file_access::off_thread;
+use redlockd_redis::tls::server::ServerTls;
 use serde_json::json;
 use tokio::sync::Notify;
 

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use std::time::SystemTime;
 
 use futures::future::BoxFuture;
-use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
+use redlockd_redis::node::time_and_random::{Env, SystemEnv};
 use tokio::time::Instant;
 
 /// The system environment with Tokio's paused clock, which advances only when all tasks are idle.

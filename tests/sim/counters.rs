@@ -2,9 +2,9 @@
 //!
 //! The nodes are servers 0, 1 and 2, and the designated counter is server 3.
 
-use redlockd_cluster::node::Operation;
-use redlockd_cluster::node::reserved_keys::BLOCK_KEY;
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_redis::node::Operation;
+use redlockd_redis::node::reserved_keys::BLOCK_KEY;
 
 use crate::scripted::{LONG_TTL_MS, SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::WorldConfig;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlockd_cluster::node::reserved_keys::COUNTERS_KEY;
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_redis::node::reserved_keys::COUNTERS_KEY;
 
 use crate::scripted::{LONG_TTL_MS, SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::WorldConfig;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use redlockd_cluster::node::channel_number;
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_redis::node::channel_number;
 use tokio::task::JoinSet;
 
 use crate::scripted::{LONG_TTL_MS, SIZE, ScenarioDriver, ScriptedScenario, boxed};

@@ -3,10 +3,10 @@
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::node::Operation;
-use redlockd_cluster::node::wire::resp::RespValue;
 use redlockd_engine::lease::identity::LeaseForm;
 use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
+use redlockd_redis::node::Operation;
+use redlockd_redis::node::wire::resp::RespValue;
 use tokio::task::JoinHandle;
 
 use crate::holds::{HOLD, TTL_MS};

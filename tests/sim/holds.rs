@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::node::Operation;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::HoldMode;
+use redlockd_redis::node::Operation;
 
 use crate::fake_redis::EvictionPolicy;
 use crate::faults::{Fault, SurvivingData};

@@ -9,8 +9,8 @@ use futures::future::join_all;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
+use redlockd_cluster::coordinator::lease::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_cluster::groups::hold_change::HoldChange;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
-use redlockd_cluster::coordinator::revoke::RevokeMode;
+use redlockd_cluster::coordinator::lease::revoke::RevokeMode;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::{LockName, Ttl};
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::node::Operation;
 use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, MigrationPhase, RoutingTable};
 use redlockd_engine::lease::NamePrefix;
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_redis::node::Operation;
 
 use crate::partial::{is_bookkeeping_query, name, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::node::Operation;
 use redlockd_engine::lease::{LockName, Ttl};
+use redlockd_redis::node::Operation;
 
 use crate::scripted::ScenarioDriver;
 use crate::world::client::{Client, Outcome};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::seq::IndexedRandom;
-use redlockd_cluster::node::Operation;
 use redlockd_engine::membership::{FencingCounterKind, StoredSettings};
+use redlockd_redis::node::Operation;
 use tokio::task::JoinHandle;
 
 use crate::partial::ttl;

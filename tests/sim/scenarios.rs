@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
-use redlockd_cluster::coordinator::revoke::RevokeMode;
+use redlockd_cluster::coordinator::lease::revoke::RevokeMode;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::FencingCounterKind;
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
-use redlockd_cluster::node::time_and_random::Env;
+use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
 
 /// The fixed wall-clock time of a benchmark run, as an offset from the Unix epoch.

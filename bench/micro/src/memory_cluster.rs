@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::acquire::request::AcquireRequest;
 use redlockd_cluster::coordinator::caller_info::CallerInfo;
+use redlockd_cluster::coordinator::health::node_observer::NodeObserver;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
-use redlockd_cluster::coordinator::node_observer::NodeObserver;
 use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
 use redlockd_cluster::coordinator::token::designated_counter::CounterServerClient;
 use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
-use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
-use redlockd_cluster::node::link::{LinkConfig, NodeLink};
-use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
-use redlockd_cluster::node::time_and_random::Env;
 use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::quorum::Quorum;
+use redlockd_redis::metrics::{Metrics, NodeMetrics, Registry};
+use redlockd_redis::node::link::{LinkConfig, NodeLink};
+use redlockd_redis::node::membership::{MembershipHandle, SharedMembershipState};
+use redlockd_redis::node::time_and_random::Env;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep};
 

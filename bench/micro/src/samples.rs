@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt as _;
-use redlockd_cluster::node::pipeline::{CommandTransport, PipelinePlanner};
-use redlockd_cluster::node::wire::resp::{self, RespReply};
-use redlockd_cluster::node::wire::scripts::Scripts;
-use redlockd_cluster::node::{
+use redlockd_engine::lease::{LockValue, Ttl};
+use redlockd_redis::node::pipeline::{CommandTransport, PipelinePlanner};
+use redlockd_redis::node::wire::resp::{self, RespReply};
+use redlockd_redis::node::wire::scripts::Scripts;
+use redlockd_redis::node::{
     BatchReplies, BatchRoundTripLimit, ConnectionError, Key, Operation, ReleaseNotification,
 };
-use redlockd_engine::lease::{LockValue, Ttl};
 
 /// Builds a typical batch of a busy proxy, with `ops_per_kind` releases and as many acquires.
 pub fn batch(ops_per_kind: usize) -> Vec<Operation> {

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use redlockd_cluster::node::reserved_keys::RECORD_KEY;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::membership::listed_key_prefixes;
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
 use tokio::time::Instant;
 
 use super::block_on;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use redlock_types::text;
 use redlockd_cli::CredentialOptions;
-use redlockd_cluster::node::address::{self, Transport};
+use redlockd_redis::node::address::{self, Transport};
 
 use crate::Error;
 use crate::transport::ServerAddress;

@@ -9,8 +9,8 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisResult};
 use redlock_types::tls_error::{self, TlsOptionNames, TlsProblem};
 use redlockd::config::Layers;
-use redlockd_cluster::node::address::{Password, ServerAddress, Transport};
-use redlockd_cluster::tls::nodes::{NodeTls, TlsFiles};
+use redlockd_redis::node::address::{Password, ServerAddress, Transport};
+use redlockd_redis::tls::nodes::{NodeTls, TlsFiles};
 use tokio::net::UnixStream;
 
 use crate::transport::{ByteStream, connect_tcp};

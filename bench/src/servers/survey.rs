@@ -3,10 +3,10 @@
 use futures::future::join_all;
 use redlock_types::text;
 use redlockd::config::Layers;
-use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::reserved_keys::RECORD_KEY;
 use redlockd_engine::nodes::membership_record::{FencingCounterKind, MembershipRecord};
 use redlockd_engine::nodes::node_identity::{DataLossPolicy, NodeIdentity};
+use redlockd_redis::node::address::ServerAddress;
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
 
 use super::proxy::ProxyLauncher;
 use super::redis_access::RedisAccess;

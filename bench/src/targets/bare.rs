@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::connect::redis::RedisNode;
-use redlockd_cluster::node::wire::script_args::MAX_BATCH;
-use redlockd_cluster::node::{
-    BatchRoundTripLimit, Connection, Key, Node, Operation, ReleaseNotification, ServerInfo,
-};
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::address::ServerAddress;
+use redlockd_redis::node::connect::redis::RedisNode;
+use redlockd_redis::node::wire::script_args::MAX_BATCH;
+use redlockd_redis::node::{
+    BatchRoundTripLimit, Connection, Key, Node, Operation, ReleaseNotification, ServerInfo,
+};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Code;

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use futures::future::BoxFuture;
-use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
+use redlockd_redis::node::time_and_random::{Env, SystemEnv};
 use tokio::time::Instant;
 
 /// A source of time and randomness for unit tests. Lease timing follows Tokio's clock, which a test

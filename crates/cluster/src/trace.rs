@@ -4,9 +4,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use redlockd_redis::metrics::{AttemptOutcome, RequestOutcome, Rpc};
 use tokio::time::Instant;
-
-use crate::metrics::{AttemptOutcome, RequestOutcome, Rpc};
 
 /// A sink for the spans of one traced request. It is called on the request path, so it must not
 /// block.

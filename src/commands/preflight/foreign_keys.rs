@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::node::{Connection, Key, Operation};
 use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding};
 use redlockd_engine::recovery::foreign_value::is_foreign;
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::{Connection, Key, Operation};
 
 use super::commands::call;
 use crate::config::ProxyConfig;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use redlockd_cluster::groups::NodeGroupRouter;
-use redlockd_cluster::node::link::operation_queue::Reachability;
 use redlockd_engine::membership::preflight::{REPLICATION_ID, UNFENCED_PRIMARY};
+use redlockd_redis::node::link::operation_queue::Reachability;
 
 use super::group::{GroupReport, ServerDetails};
 use super::{prevents_start, refuse_unsafe};

@@ -1,10 +1,10 @@
 //! Preflight checks for hosted and compatible services, which report less than Redis does.
 
-use redlockd_cluster::node::address::ServerAddress;
 use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding, REPLICATION_ID};
 use redlockd_engine::membership::{AnonymousServerConflict, MembershipView};
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use redlockd_engine::quorum::NodeIndex;
+use redlockd_redis::node::address::ServerAddress;
 
 use super::inspection::ObservedServerState;
 

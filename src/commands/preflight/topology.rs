@@ -8,16 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlock_types::text::format_exact_duration;
-use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::address::topology::{OWN_SENTINEL_ADDRESSES, Topology};
-use redlockd_cluster::node::{
-    ConnectionFailure, ConnectionStep, DiscoveredPrimary, HashSlotProblem,
-};
 use redlockd_engine::membership::effective_failover_margin;
 use redlockd_engine::membership::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
 use redlockd_engine::quorum::Quorum;
+use redlockd_redis::node::address::ServerAddress;
+use redlockd_redis::node::address::topology::{OWN_SENTINEL_ADDRESSES, Topology};
+use redlockd_redis::node::{ConnectionFailure, ConnectionStep, DiscoveredPrimary, HashSlotProblem};
 
 /// The number of keys on a Redis server above which a full `SCAN` is considered slow.
 const MAX_SCANNED_KEYS: u64 = 1_000_000;

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use humantime::parse_duration;
 use redlock_types::text::format_exact_duration;
-use redlockd_cluster::metrics::MAX_PREFIXES;
 use redlockd_engine::lease::validity::{DriftFactor, ceil_millis};
 use redlockd_engine::lease::{NamePrefix, RESERVED_PREFIX, Ttl};
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_engine::membership::preflight::UNSAFE_FINDINGS;
 use redlockd_engine::nodes::node_identity::{ClusterId, DataLossPolicy};
 use redlockd_engine::operations::long_hold::MAX_HOLD_LIMIT;
+use redlockd_redis::metrics::MAX_PREFIXES;
 
 use crate::config::{log_filter, trace_export};
 

@@ -65,7 +65,7 @@ use libfuzzer_sys::fuzz_target;
 use prost::Message;
 use redlock_proto::AcquireRequest;
 use redlockd_cluster::coordinator::client_activity::ClientActivity;
-use redlockd_cluster::node::time_and_random::SystemEnv;
+use redlockd_redis::node::time_and_random::SystemEnv;
 use tokio::io::AsyncReadExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::io::StreamReader;

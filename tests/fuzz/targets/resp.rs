@@ -5,13 +5,13 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
-use redlockd_cluster::node::wire::resp::{self, RespValue};
-use redlockd_cluster::node::wire::script_args::ScriptStep;
-use redlockd_cluster::node::wire::script_replies;
-use redlockd_cluster::node::{Operation, ReleaseNotification};
 use redlockd_engine::fencing::token_range;
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::wire::resp::{self, RespValue};
+use redlockd_redis::node::wire::script_args::ScriptStep;
+use redlockd_redis::node::wire::script_replies;
+use redlockd_redis::node::{Operation, ReleaseNotification};
 
 const SEEDS: [&str; 15] = [
     "+OK\r\n",

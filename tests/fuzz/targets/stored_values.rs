@@ -4,7 +4,6 @@
 #![no_main]
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
-use redlockd_cluster::node::wire::pubsub_messages::{LockEvent, WaiterWakeupMessage};
 use redlockd_engine::fencing::{TokenBlockEnd, next_block};
 use redlockd_engine::keyspace::routing_table::{MigrationPhase, MigrationTransition, RoutingTable};
 use redlockd_engine::lease::metadata::LeaseMetadata;
@@ -12,6 +11,7 @@ use redlockd_engine::lease::{LeaseId, LockValue};
 use redlockd_engine::nodes::membership_record::MembershipRecord;
 use redlockd_engine::waiting::deadlock::find_cycles;
 use redlockd_engine::waiting::wait_report::WaitReport;
+use redlockd_redis::node::wire::pubsub_messages::{LockEvent, WaiterWakeupMessage};
 
 const SEEDS: [&str; 12] = [
     "redlockd/1 run_id=r max_ttl_ms=10000 counter=designated listed_ms=0 nodes=a,b,/my redis.sock",

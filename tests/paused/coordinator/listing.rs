@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use redlockd_cluster::coordinator::NoQuorum;
-use redlockd_cluster::coordinator::listing::{ListedLock, LockListPage};
+use redlockd_cluster::coordinator::inspect::listing::{ListedLock, LockListPage};
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::inspection::listing_progress::ListingPosition;
 use redlockd_engine::inspection::lock_listing::LockPageQuery;

@@ -3,7 +3,7 @@
 //! The nodes' clocks are frozen, so a stored lease always looks as if it had just been renewed.
 
 use futures::FutureExt;
-use redlockd_cluster::coordinator::watch::{Watch, WatchEvent};
+use redlockd_cluster::coordinator::inspect::watch::{Watch, WatchEvent};
 use redlockd_engine::lease::LockSelector;
 
 use super::subscriptions::listening_world;

@@ -1,7 +1,7 @@
 //! Tests of batches that overlap on the connection to a distant server.
 
-use redlockd_cluster::node::reserved_keys::RECORD_KEY;
 use redlockd_engine::membership::MembershipRecordChange;
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
 
 use super::*;
 

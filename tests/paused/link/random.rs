@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use redlockd_cluster::node::link::operation_queue::QueuePermit;
+use redlockd_redis::node::link::operation_queue::QueuePermit;
 
 use super::*;
 

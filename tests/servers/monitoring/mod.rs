@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use redlockd::proto;
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::metrics::CATALOGUE;
+use redlockd_redis::metrics::CATALOGUE;
 
 use crate::support::*;
 

@@ -1,6 +1,6 @@
 //! Tests that a batch reads a large lock once, and still sees its own changes.
 
-use redlockd_cluster::node::wire::resp::RespValue;
+use redlockd_redis::node::wire::resp::RespValue;
 
 use super::shared_locks::{acquire_shared, release_shared, renew_shared, replace_shared};
 use super::*;

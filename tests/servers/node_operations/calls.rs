@@ -4,10 +4,10 @@ use futures::future::join_all;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use redlockd_cluster::node::reserved_keys::RECORD_KEY;
-use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
+use redlockd_redis::node::wire::script_args::MAX_BATCH;
 
 use super::operations::{BLOCK, assign_block};
 use super::*;

@@ -1,8 +1,8 @@
 //! The writes of long holds on a recovering node, and the expiry of the hold index.
 
-use redlockd_cluster::node::reserved_keys::RECORD_KEY;
-use redlockd_cluster::node::wire::resp::RespValue;
 use redlockd_engine::membership::MembershipRecordChange;
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
+use redlockd_redis::node::wire::resp::RespValue;
 
 use super::resync::RECOVERING;
 use super::*;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::Operation;
-use redlockd_cluster::node::operation::pack;
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::Operation;
+use redlockd_redis::node::operation::pack;
 
 use super::*;
 

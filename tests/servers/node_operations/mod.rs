@@ -23,9 +23,9 @@ mod wakeups;
 mod watching;
 
 use node_under_test::NodeUnderTest;
-use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Operation, ReleaseNotification};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::voting::reply::{Reply, StoredLock};
+use redlockd_redis::node::{BatchRoundTripLimit, NodeTimestamp, Operation, ReleaseNotification};
 
 /// Runs the body of a test on the simulated node, then on each of the real servers.
 async fn on_every_node(mut body: impl AsyncFnMut(&mut NodeUnderTest)) {

@@ -1,6 +1,6 @@
 //! Tests of acquires that increment the quorum counter in a transaction instead of the script.
 
-use redlockd_cluster::node::reserved_keys::COUNTERS_KEY;
+use redlockd_redis::node::reserved_keys::COUNTERS_KEY;
 
 use super::*;
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::wire::script_args::MAX_BATCH;
 
 use super::node_under_test::{ServerControl, StoredKey};
 use super::operations::{BLOCK, assign_block};

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use redlockd_cluster::node::NodeTimestamp;
-use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::connect::redis::RedisNode;
-use redlockd_cluster::node::wire::resp::RespValue;
+use redlockd_redis::node::NodeTimestamp;
+use redlockd_redis::node::address::ServerAddress;
+use redlockd_redis::node::connect::redis::RedisNode;
+use redlockd_redis::node::wire::resp::RespValue;
 
 use super::node_under_test::{ServerControl, StoredKey, wall_clock};
 use crate::support::{Redis, TEST_TIMEOUT};
@@ -124,8 +124,7 @@ impl RunningServer {
         }
 
         let RespValue::List(time) = self.command(&[b"TIME"]) else { panic!("TIME is not a list") };
-        let now =
-            redlockd_cluster::node::wire::script_replies::time(&mut time.into_iter()).unwrap();
+        let now = redlockd_redis::node::wire::script_replies::time(&mut time.into_iter()).unwrap();
         let now_ms = now.as_millis();
 
         let reply = self.command(&[b"ZRANGE", key.as_bytes(), b"0", b"-1", b"WITHSCORES"]);

@@ -1,10 +1,10 @@
 //! Tests of the node operations for shared locks, which are sorted sets of holders
 //! (`docs/lock-types.md`).
 
-use redlockd_cluster::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::recovery::resync_writes::ResyncOp;
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 
 use super::*;
 
@@ -117,7 +117,7 @@ async fn a_shared_acquire_is_refused_by_exclusive_locks_and_foreign_keys() {
         }
         assert_eq!(node.one(release_shared(KEY, &ours)).await, Reply::Absent);
         let count = node.control.eval("return redis.call('ZCARD', ARGV[1])", &[KEY.as_bytes()]);
-        assert_eq!(count, Ok(redlockd_cluster::node::wire::resp::RespValue::Integer(2)));
+        assert_eq!(count, Ok(redlockd_redis::node::wire::resp::RespValue::Integer(2)));
     })
     .await;
 }

@@ -1,9 +1,9 @@
 //! Tests of features that only the in-memory server has: change tracking, restarts and snapshots.
 
-use redlockd_cluster::node::pipeline::PipelinePlanner;
-use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Operation};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::pipeline::PipelinePlanner;
+use redlockd_redis::node::{BatchRoundTripLimit, NodeTimestamp, Operation};
 
 use crate::fake_redis::{KeyChange, Server, scripts};
 

@@ -1,13 +1,13 @@
 //! Tests of the wake-up messages that a release publishes.
 
-use redlockd_cluster::node::wire::pubsub_messages::WaiterWakeupMessage;
-use redlockd_cluster::node::{
-    ConnectionError, Operation, PubSubChannel, PubSubConnection, ReleaseNotification,
-    channel_number,
-};
 use redlockd_engine::lease::identity::LeaseForm;
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::wire::pubsub_messages::WaiterWakeupMessage;
+use redlockd_redis::node::{
+    ConnectionError, Operation, PubSubChannel, PubSubConnection, ReleaseNotification,
+    channel_number,
+};
 
 use super::node_under_test::NodeUnderTest;
 use super::shared_locks::acquire_shared;

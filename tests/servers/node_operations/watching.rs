@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::wire::pubsub_messages::{LockEvent, LockEventKind};
-use redlockd_cluster::node::{PubSubChannel, PubSubConnection, channel_number};
 use redlockd_engine::lease::{LockValue, OwnerLabel};
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::wire::pubsub_messages::{LockEvent, LockEventKind};
+use redlockd_redis::node::{PubSubChannel, PubSubConnection, channel_number};
 
 use super::{LONG, LONG_MS, acquire, handover, on_every_node, release, value};
 use crate::support::TEST_TIMEOUT;

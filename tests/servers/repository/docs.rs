@@ -86,7 +86,7 @@ fn the_documents_list_every_metric_and_no_other() {
     let readme = read("README.md");
     let page = read("docs/metrics.md");
 
-    for (name, _, help) in redlockd_cluster::metrics::CATALOGUE {
+    for (name, _, help) in redlockd_redis::metrics::CATALOGUE {
         let row = page.lines().find(|line| line.starts_with(&format!("| `{name}")));
         let row = row.unwrap_or_else(|| panic!("docs/metrics.md does not list {name}"));
         assert!(
@@ -101,14 +101,14 @@ fn the_documents_list_every_metric_and_no_other() {
         .filter(|word| word.starts_with("redlock_"))
     {
         let known =
-            redlockd_cluster::metrics::CATALOGUE.iter().any(|(name, _, _)| word.starts_with(name));
+            redlockd_redis::metrics::CATALOGUE.iter().any(|(name, _, _)| word.starts_with(name));
         assert!(known, "a document names {word}, which does not exist");
     }
 }
 
 #[test]
 fn the_alerts_use_only_metrics_and_labels_that_exist() {
-    use redlockd_cluster::metrics::{CATALOGUE, MetricKind};
+    use redlockd_redis::metrics::{CATALOGUE, MetricKind};
 
     let alerts = read("deploy/prometheus/alerts.yml");
     let mut metrics = 0;
@@ -128,7 +128,7 @@ fn the_alerts_use_only_metrics_and_labels_that_exist() {
     }
 
     let code = ["mod.rs", "labels.rs", "node.rs"]
-        .map(|name| code(&root().join("crates/cluster/src/metrics").join(name)))
+        .map(|name| code(&root().join("crates/redis/src/metrics").join(name)))
         .concat();
     let mut label_values = 0;
     let quoted: Vec<&str> = alerts.split('"').collect();

@@ -43,17 +43,17 @@ const API_RULES: DependencyRules = &[
     ),
 ];
 
-const CLUSTER_RULES: DependencyRules = &[
+const REDIS_RULES: DependencyRules = &[
     ("metrics", &[]),
     ("hash", &[]),
     ("task", &[]),
     ("file_access", &[]),
     ("tls", &["file_access", "hash"]),
-    ("trace", &["metrics"]),
     ("node", &["file_access", "hash", "task", "tls"]),
-    ("coordinator", &["hash", "metrics", "node", "task", "trace"]),
-    ("groups", &["coordinator", "metrics", "node", "task"]),
 ];
+
+const CLUSTER_RULES: DependencyRules =
+    &[("trace", &[]), ("coordinator", &["trace"]), ("groups", &["coordinator"])];
 
 const ENGINE_RULES: DependencyRules = &[
     ("mutants", &[]),
@@ -79,6 +79,7 @@ fn modules_use_only_their_allowed_dependencies() {
         ("crates/server/src", SERVER_RULES),
         ("crates/api/src", API_RULES),
         ("crates/cluster/src", CLUSTER_RULES),
+        ("crates/redis/src", REDIS_RULES),
         ("crates/engine/src", ENGINE_RULES),
     ] {
         let directory = root().join(directory);
@@ -235,5 +236,5 @@ fn only_one_file_uses_fred() {
         |file: &&PathBuf| code(file).lines().any(|line| line.trim_start().starts_with("use fred"));
     let all = library();
     let files: Vec<&PathBuf> = all.iter().filter(uses_fred).collect();
-    assert_eq!(files, [&root().join("crates/cluster/src/node/connect/redis.rs")]);
+    assert_eq!(files, [&root().join("crates/redis/src/node/connect/redis.rs")]);
 }

@@ -6,7 +6,7 @@ use redlockd::client::{Client, LockRequest};
 use redlockd::dev::redis_cluster::RedisCluster;
 use redlockd::proto::watch_request::Scope;
 use redlockd::proto::{AcquireRequest, ListRequest, WatchEventKind, WatchRequest, WatchResponse};
-use redlockd_cluster::node::connect::discovery::slot_prefix;
+use redlockd_redis::node::connect::discovery::slot_prefix;
 use tonic::Streaming;
 
 use crate::fixture::*;

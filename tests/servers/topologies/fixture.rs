@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use redlockd::dev::redis_cluster::RedisCluster;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::{AcquireRequest, NodeStatus, ReleaseOutcome, RenewRequest, renew_response};
-use redlockd_cluster::node::address::topology::DEFAULT_SLOTS;
-use redlockd_cluster::node::connect::discovery::slot_prefix;
+use redlockd_redis::node::address::topology::DEFAULT_SLOTS;
+use redlockd_redis::node::connect::discovery::slot_prefix;
 use tonic::transport::Channel;
 
 use crate::support::background_load::BackgroundLoad;

@@ -1,10 +1,10 @@
 //! Tests that each error with which a cluster refuses a slot fails the whole call.
 
 use redlockd::dev::redis_cluster::RedisCluster;
-use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::connect::redis::RedisNode;
-use redlockd_cluster::node::{BatchRoundTripLimit, ConnectionError, Node, Operation};
 use redlockd_engine::lease::{LockValue, Ttl};
+use redlockd_redis::node::address::ServerAddress;
+use redlockd_redis::node::connect::redis::RedisNode;
+use redlockd_redis::node::{BatchRoundTripLimit, ConnectionError, Node, Operation};
 
 use crate::fixture::*;
 use crate::support::*;

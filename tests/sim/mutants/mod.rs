@@ -23,7 +23,7 @@ fn catch(mutant: &str, hint: Option<&Hint>) -> Result<(Hint, Violation), String>
     choose(Some(mutant));
     // Panics if the mutant no longer matches its Lua script. Inside a simulated proxy, that panic
     // would look like an outage and count as a catch.
-    redlockd_cluster::node::wire::scripts::Scripts::with_hasher(|_| String::new());
+    redlockd_redis::node::wire::scripts::Scripts::with_hasher(|_| String::new());
     // The first run usually succeeds, so the other cores start none beside it.
     let (first, rest) = trials.split_at_checked(1).ok_or("its filter matches no case")?;
     let caught = first_catch(first).or_else(|| first_catch(rest));

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use redlockd_cluster::node::Operation;
 use redlockd_engine::nodes::node_identity::DataLossPolicy::{self, Resume, Wait};
+use redlockd_redis::node::Operation;
 
 use super::{HEAL_TIMEOUT, scenario};
 use crate::availability::require_all_votes;

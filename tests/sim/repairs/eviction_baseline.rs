@@ -1,10 +1,10 @@
 //! Evictions that a proxy can judge only by what the server still stores
 //! (`docs/design/protocol/membership.md`, "Eviction").
 
-use redlockd_cluster::node::reserved_keys::COUNTERS_KEY;
 use redlockd_engine::membership::MembershipView;
 use redlockd_engine::nodes::membership_record::IncarnationId;
 use redlockd_engine::nodes::node_identity::DataLossPolicy::{Resume, Wait};
+use redlockd_redis::node::reserved_keys::COUNTERS_KEY;
 
 use super::{IDENTITY_KEY, MAX_TTL_MS, scenario};
 use crate::fake_redis::EvictionPolicy::{self, AllKeys, NoEviction, Volatile};

@@ -1,10 +1,10 @@
 //! Announcements, and the rollouts that they prevent (`docs/design/protocol/reconfiguration.md`).
 
-use redlockd_cluster::node::reserved_keys::RECORD_KEY;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{Announcement, MembershipView};
 use redlockd_engine::nodes::membership_record::{EVICTED, MembershipRecord};
 use redlockd_engine::nodes::node_identity::DataLossPolicy::{self, Resume, Wait};
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
 
 use super::{MAX_TTL_MS, scenario};
 use crate::availability::Job;

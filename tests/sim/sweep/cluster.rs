@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::token::quorum_counter::bucket;
-use redlockd_cluster::node::Operation;
-use redlockd_cluster::node::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
-use redlockd_cluster::node::wire::resp::RespValue;
 use redlockd_engine::membership::{FencingCounterKind, VoteStatus};
 use redlockd_engine::nodes::membership_record::{IncarnationId, MembershipRecord};
+use redlockd_redis::node::Operation;
+use redlockd_redis::node::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
+use redlockd_redis::node::wire::resp::RespValue;
 
 use super::case::{Fault, NodeSet};
 use crate::fake_redis::Snapshot;

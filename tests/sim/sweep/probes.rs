@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use redlockd_cluster::node::Operation;
 use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::lease::NamePrefix;
+use redlockd_redis::node::Operation;
 
 use super::case::{Case, CaseOperation, Event, ListChange, NodeSet};
 use super::cluster::{Cluster, Endpoint, is_lock_traffic};

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use rand::RngCore;
-use redlockd_cluster::node::time_and_random::Env;
+use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
 
 use super::SharedWorld;

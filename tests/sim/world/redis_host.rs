@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use redlockd_cluster::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
-use redlockd_cluster::node::wire::resp::{RespReply, RespValue};
-use redlockd_cluster::node::{NodeTimestamp, Operation};
 use redlockd_engine::lease::identity::{LeaseForm, LeaseIdentity};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::nodes::node_identity::{DataLossPolicy, NodeIdentity};
+use redlockd_redis::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
+use redlockd_redis::node::wire::resp::{RespReply, RespValue};
+use redlockd_redis::node::{NodeTimestamp, Operation};
 use tokio::sync::mpsc;
 
 use super::clock::{DriftingClock, MAX_RATE_PPM};

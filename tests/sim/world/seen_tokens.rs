@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use redlockd_cluster::node::{NodeTimestamp, Operation};
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::{NodeTimestamp, Operation};
 
 use crate::oracle::history::{RunTime, UninformedRestart};
 

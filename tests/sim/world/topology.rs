@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::reserved_keys::RECORD_KEY;
-use redlockd_cluster::node::{DiscoveredPrimary, ServerInfo};
 use redlockd_engine::nodes::membership_record::MembershipRecord;
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
+use redlockd_redis::node::{DiscoveredPrimary, ServerInfo};
 
 use super::net::NetworkRoute;
 use super::redis_host::RedisHost;

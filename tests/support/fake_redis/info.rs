@@ -1,6 +1,6 @@
 //! The in-memory server's replies to `INFO` and `CONFIG GET`.
 
-use redlockd_cluster::node::wire::resp::{RespReply, RespValue};
+use redlockd_redis::node::wire::resp::{RespReply, RespValue};
 
 use super::Server;
 

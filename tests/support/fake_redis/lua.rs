@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use mlua::{Function, Lua, LuaOptions, Result, StdLib, Table, Value, Variadic};
-use redlockd_cluster::hash::sha1;
-use redlockd_cluster::node::wire::resp::RespValue;
-use redlockd_cluster::node::wire::scripts::Scripts;
+use redlockd_redis::hash::sha1;
+use redlockd_redis::node::wire::resp::RespValue;
+use redlockd_redis::node::wire::scripts::Scripts;
 
 use super::keyspace::{CommandReply, Keyspace};
 

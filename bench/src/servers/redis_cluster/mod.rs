@@ -4,7 +4,7 @@
 //! - [`local`] runs a temporary cluster, and [`faults`] injects faults into it.
 
 use futures::lock::Mutex;
-use redlockd_cluster::node::connect::discovery::slot_prefix;
+use redlockd_redis::node::connect::discovery::slot_prefix;
 use tokio::time::Instant;
 
 use super::redis_access::RedisAccess;

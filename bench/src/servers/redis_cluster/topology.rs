@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use redis::Value;
-use redlockd_cluster::node::address::ServerAddress;
-use redlockd_cluster::node::address::topology::{HostPort, Topology};
+use redlockd_redis::node::address::ServerAddress;
+use redlockd_redis::node::address::topology::{HostPort, Topology};
 
 use crate::Error;
 use crate::servers::redis_access::RedisAccess;

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::metrics::Metrics;
-use redlockd_cluster::node::time_and_random::Env;
+use redlockd_redis::metrics::Metrics;
+use redlockd_redis::node::time_and_random::Env;
 
 use super::PeerCredentials;
 use super::denials::DenialLog;

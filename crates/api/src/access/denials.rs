@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::metrics::Metrics;
-use redlockd_cluster::node::time_and_random::Env;
+use redlockd_redis::metrics::Metrics;
+use redlockd_redis::node::time_and_random::Env;
 use tracing::warn;
 
 use super::AccessDenied;

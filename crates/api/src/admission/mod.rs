@@ -11,10 +11,10 @@ use std::sync::{Arc, Weak};
 
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
-use redlockd_cluster::metrics::{Metrics, PrefixSet, RequestOutcome, Rpc};
-use redlockd_cluster::node::time_and_random::Env;
 use redlockd_cluster::trace::{Trace, TraceSpan};
 use redlockd_engine::admission::rate_limit;
+use redlockd_redis::metrics::{Metrics, PrefixSet, RequestOutcome, Rpc};
+use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
 
 pub(crate) mod activity;
@@ -486,7 +486,7 @@ mod tests {
 
     fn with_limit(bound: usize) -> Arc<AdmissionControl> {
         let env = Arc::new(crate::test_env::TokioClockEnv);
-        let metrics = redlockd_cluster::metrics::Registry::new().unwrap().metrics(&[], None);
+        let metrics = redlockd_redis::metrics::Registry::new().unwrap().metrics(&[], None);
         AdmissionControl::new(bound, bound, env, Arc::new(metrics))
     }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::acquire::grant::Grant;
 use redlockd_cluster::coordinator::acquire::request::AcquireError;
-use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::admission::permissions::Permission;
+use redlockd_redis::metrics::{RequestOutcome, Rpc};
 
 use super::acquire_validation::AcquireValidator;
 use super::error::ApiError;

@@ -2,9 +2,9 @@
 
 use std::pin::pin;
 
-use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::lease::LockName;
+use redlockd_redis::metrics::{RequestOutcome, Rpc};
 
 use super::convert;
 use super::error::ApiError;

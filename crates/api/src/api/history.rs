@@ -2,11 +2,11 @@
 
 use std::pin::pin;
 
-use redlockd_cluster::coordinator::history::{HistoryEntry, HistoryQueryResult};
-use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_cluster::coordinator::inspect::history::{HistoryEntry, HistoryQueryResult};
 use redlockd_engine::fencing::Token;
 use redlockd_engine::inspection::lock_history::LockActivityKind;
 use redlockd_engine::lease::LockSelector;
+use redlockd_redis::metrics::{RequestOutcome, Rpc};
 
 use super::convert;
 use super::error::ApiError;

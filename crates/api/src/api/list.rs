@@ -2,8 +2,8 @@
 
 use std::pin::pin;
 
-use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::inspection::listing_progress::ListingPosition;
+use redlockd_redis::metrics::{RequestOutcome, Rpc};
 
 use super::error::ApiError;
 use super::handle::{Api, RequestContext};

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::admission::permissions::{Permission, PermissionSet};
 use redlockd_engine::lease::LockName;
 use redlockd_engine::waiting::deadlock::{self, DeadlockCycle, DeadlockParticipant};
 use redlockd_engine::waiting::wait_report::{ReportedWaiter, WaitReport};
+use redlockd_redis::metrics::{RequestOutcome, Rpc};
 
 use super::convert::{display_name, prefix, proto_mode};
 use super::error::ApiError;

@@ -4,11 +4,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use redlock_types::owner::is_on_host;
-use redlockd_cluster::metrics::{RequestOutcome, Rpc};
-use redlockd_cluster::task::spawn_boxed;
 use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::inspection::lock_summary::LockFilter;
 use redlockd_engine::lease::OwnerLabel;
+use redlockd_redis::metrics::{RequestOutcome, Rpc};
+use redlockd_redis::task::spawn_boxed;
 
 use super::convert;
 use super::error::ApiError;

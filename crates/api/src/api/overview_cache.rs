@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_cluster::coordinator::background_scan::ScanConsumer;
+use redlockd_cluster::coordinator::inspect::background_scan::ScanConsumer;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::inspection::lock_summary::{LockFilter, LockSummary, ScannedLock};
 use redlockd_engine::inspection::lock_summary_builder::LockSummaryBuilder;

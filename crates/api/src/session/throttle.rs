@@ -8,10 +8,10 @@
 use std::time::Duration;
 
 use redlockd_cluster::groups::NodeGroupRouter;
-use redlockd_cluster::node::time_and_random::Env;
-use redlockd_cluster::node::wire::script_args::MAX_BATCH;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::validity::ceil_millis;
+use redlockd_redis::node::time_and_random::Env;
+use redlockd_redis::node::wire::script_args::MAX_BATCH;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of background releases in flight, not counting slow ones.

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use redlockd_redis::node::time_and_random::Env;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-
-use crate::node::time_and_random::Env;
 
 /// How long a client counts as active after its last message.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
@@ -125,8 +124,9 @@ impl ClientActivity {
 
 #[cfg(test)]
 mod tests {
+    use redlockd_redis::node::time_and_random::SystemEnv;
+
     use super::*;
-    use crate::node::time_and_random::SystemEnv;
 
     #[tokio::test(start_paused = true)]
     async fn multiple_clients_are_reported_for_one_second_after_the_client_changes() {

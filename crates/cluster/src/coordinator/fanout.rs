@@ -13,15 +13,15 @@ use redlockd_engine::voting::round::{
     LeaseRound, LeaseVerdict, LockHolderQuery, LockOccupancy, MetadataKeyQuery, MetadataKeyValue,
     SharedHolder, SharedHolderQuery,
 };
+use redlockd_redis::node::link::NodeLink;
+use redlockd_redis::node::link::operation_queue::ReplyHandler;
+use redlockd_redis::node::reserved_keys::BLOCK_KEY;
+use redlockd_redis::node::time_and_random::Env;
+use redlockd_redis::node::{Operation, ReplyMetadata};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::Coordinator;
-use crate::node::link::NodeLink;
-use crate::node::link::operation_queue::ReplyHandler;
-use crate::node::reserved_keys::BLOCK_KEY;
-use crate::node::time_and_random::Env;
-use crate::node::{Operation, ReplyMetadata};
 use crate::trace::Trace;
 
 /// A server's reply and the metadata that arrived with it.

@@ -10,10 +10,10 @@ use futures::stream::FuturesUnordered;
 use redlockd_engine::operations::migration::{
     CommitVoteCounters, CommitVoteReading, CommitVoteTally,
 };
+use redlockd_redis::node::Operation;
 
 use super::Coordinator;
 use super::fanout::ask;
-use crate::node::Operation;
 
 /// An action on the ballot that decides whether a migration commits or aborts.
 /// `lua/migration_ballot.lua` describes each action.

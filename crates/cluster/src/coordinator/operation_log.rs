@@ -12,10 +12,10 @@ use redlock_types::shared_reasons;
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::quorum::Quorum;
+use redlockd_redis::node::link::NodeLink;
 use tracing::{Level, debug};
 
 use super::NoQuorum;
-use crate::node::link::NodeLink;
 
 /// Returns whether lock operations are logged. Below the `debug` level, this costs one atomic load.
 #[inline]

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::mutant;
+use redlockd_redis::node::time_and_random::Env;
+use redlockd_redis::task::spawn_boxed;
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
-use crate::node::time_and_random::Env;
-use crate::task::spawn_boxed;
 
 /// How long the new connections may take to become usable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::acquire::grant::{Grant, GrantedLocks};
 use crate::coordinator::acquire::request::{AcquireError, AcquireRequest, GroupMigrationRole};
-use crate::coordinator::history::LeaseObserver;
+use crate::coordinator::inspect::history::LeaseObserver;
 use crate::coordinator::lease::{KeyNodeGroups, LeaseRequest, RunningLeaseRequest};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NodeDiagnostic};

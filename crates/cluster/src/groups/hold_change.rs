@@ -10,11 +10,11 @@ use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::lease::{LockName, LockValue};
 use redlockd_engine::operations::long_hold::DesiredHoldState;
 use redlockd_engine::voting::reply::NodeErrorKind;
+use redlockd_redis::node::operation::CopyPrecondition;
 
 use super::lock_routing::LockLocation;
 use super::{NodeGroupRouter, routing_error};
 use crate::coordinator::{Coordinator, NoQuorum};
-use crate::node::operation::CopyPrecondition;
 
 /// The result of [`NodeGroupRouter::change_hold`].
 #[doc(hidden)]

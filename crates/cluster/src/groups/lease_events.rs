@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::NodeGroupRouter;
 use crate::coordinator::Coordinator;
-use crate::coordinator::history::{LeaseEvent, LeaseObserver};
+use crate::coordinator::inspect::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lease::LeaseStatus;
 use crate::coordinator::lock_id::LockId;
 

@@ -12,13 +12,13 @@ use tokio::time::Instant;
 
 use super::lock_routing::LockLocation;
 use super::{NodeGroupRouter, REROUTE_TIMEOUT};
-use crate::coordinator::holder_queries::StoredLease;
+use crate::coordinator::inspect::holder_queries::StoredLease;
+use crate::coordinator::inspect::metadata_cleanup::CLEANUP_INTERVAL;
+use crate::coordinator::lease::revoke::{self, LeaseStore, RevokeMode, RevokeOutcome};
 use crate::coordinator::lease::{
     KeyNodeGroups, LeaseAdoption, LeaseRequest, LeaseStatus, ReleaseOutcome, RunningLeaseRequest,
 };
 use crate::coordinator::lock_id::LockId;
-use crate::coordinator::metadata_cleanup::CLEANUP_INTERVAL;
-use crate::coordinator::revoke::{self, LeaseStore, RevokeMode, RevokeOutcome};
 use crate::coordinator::{Coordinator, NoQuorum};
 
 /// The maximum number of times that an inconclusive lease check is repeated.

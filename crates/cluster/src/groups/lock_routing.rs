@@ -12,9 +12,10 @@ use tokio::sync::oneshot;
 use super::{NodeGroupRouter, REROUTE_TIMEOUT, dual_write, routing_error};
 use crate::coordinator::acquire::grant::Grant;
 use crate::coordinator::acquire::request::{AcquireError, AcquireRequest};
-use crate::coordinator::hierarchical_locks::RelatedPathLocks;
-use crate::coordinator::holder_queries::{HolderInfo, LockStatus};
-use crate::coordinator::{Coordinator, NoQuorum, acquire, long_hold};
+use crate::coordinator::holds;
+use crate::coordinator::inspect::hierarchical_locks::RelatedPathLocks;
+use crate::coordinator::inspect::holder_queries::{HolderInfo, LockStatus};
+use crate::coordinator::{Coordinator, NoQuorum, acquire};
 
 /// The node group that serves a lock name, or both groups during a migration. Each group is
 /// represented by its coordinator.
@@ -172,9 +173,10 @@ impl NodeGroupRouter {
             if let Some(hold_for) = hold_for
                 && let Ok(location) = location
             {
-                outcome =
-                    async { long_hold::extend(outcome?, location.groups(), hold_for, &spec).await }
-                        .await;
+                outcome = async {
+                    holds::creation::extend(outcome?, location.groups(), hold_for, &spec).await
+                }
+                .await;
             }
 
             // If the phase changed, the token may be one that the destination's counter was not

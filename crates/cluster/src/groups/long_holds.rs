@@ -17,18 +17,18 @@ use redlockd_engine::lease::{LeaseId, LockName, LockValue};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::RepairThresholds;
 use redlockd_engine::voting::reply::NodeErrorKind;
+use redlockd_redis::node::operation::CopyPrecondition;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::history::{LeaseObserver, WithHold};
-use crate::coordinator::hold_repair::{
+use crate::coordinator::holds::repair::{
     GroupRoleInRepair, HOLD_BATCH_SIZE, HoldReplicationTotals, is_denied,
 };
-use crate::coordinator::holder_queries::LockStatus;
+use crate::coordinator::inspect::history::{LeaseObserver, WithHold};
+use crate::coordinator::inspect::holder_queries::LockStatus;
 use crate::coordinator::lease::ReleaseOutcome;
 use crate::coordinator::lock_id::LockId;
-use crate::node::operation::CopyPrecondition;
 
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -19,14 +19,14 @@ use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixPlacement, R
 use redlockd_engine::lease::LockName;
 use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::voting::reply::NodeErrorKind;
+use redlockd_redis::metrics::Metrics;
+use redlockd_redis::node::membership::routing::SharedRoutingTable;
+use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::coordinator::client_activity::ClientActivity;
 use crate::coordinator::{Coordinator, NoQuorum, Outage, OutageCause, ReadinessCheck};
-use crate::metrics::Metrics;
-use crate::node::membership::routing::SharedRoutingTable;
-use crate::node::time_and_random::Env;
 
 mod address_reload;
 mod dual_write;

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use redlockd_engine::keyspace::routing_table::affinity_key;
 use redlockd_engine::lease::LockName;
 use redlockd_engine::quorum::Quorum;
+use redlockd_redis::node::link::LossHistory;
+use redlockd_redis::node::membership::SharedMembershipState;
+use redlockd_redis::node::membership::routing::SharedRoutingTable;
 
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
-use crate::node::link::LossHistory;
-use crate::node::membership::SharedMembershipState;
-use crate::node::membership::routing::SharedRoutingTable;
 
 /// A set of Redis nodes that form quorums together and share a fencing counter.
 pub struct NodeGroup {

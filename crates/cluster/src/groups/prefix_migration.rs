@@ -12,12 +12,12 @@ use redlockd_engine::keyspace::routing_table::{
     MigrationPhase, PrefixMigrationError, RoutingTable,
 };
 use redlockd_engine::operations::migration::CommitVoteCounters;
+use redlockd_redis::node::membership::SharedMembershipState;
 use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter, group_error};
 use crate::coordinator::migration_commit_vote::CommitVoteAction;
 use crate::coordinator::{NoQuorum, NodeDiagnostic, ServerHealth};
-use crate::node::membership::SharedMembershipState;
 
 /// How long to wait for lagging nodes to store the current routing table.
 const TABLE_SYNC_TIMEOUT: Duration = Duration::from_secs(1);

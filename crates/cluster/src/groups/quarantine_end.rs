@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use redlockd_engine::membership::{MembershipView, QuarantineEnd, ResumptionBlocker};
 use redlockd_engine::quorum::NodeIndex;
+use redlockd_redis::node::membership::SharedMembershipState;
 
 use super::NodeGroup;
-use crate::node::membership::SharedMembershipState;
 
 /// How long to wait for nodes that can neither vote nor resume. One that is just reconnecting may
 /// store locks that the others have lost.

@@ -15,9 +15,9 @@ use tokio::time::Instant;
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::NoQuorum;
-use crate::coordinator::background_scan::ScanConsumer;
-use crate::coordinator::history::HistoryQueryResult;
-use crate::coordinator::listing::{ListedLock, LockListPage};
+use crate::coordinator::inspect::background_scan::ScanConsumer;
+use crate::coordinator::inspect::history::HistoryQueryResult;
+use crate::coordinator::inspect::listing::{ListedLock, LockListPage};
 
 /// A wrapper around a scan consumer that filters out locks which have moved to another group.
 struct MovedLockFilter<'a, C> {

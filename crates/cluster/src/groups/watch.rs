@@ -11,7 +11,7 @@ use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::LockSelector;
 
 use super::NodeGroupRouter;
-use crate::coordinator::watch::{Watch, WatchEvent};
+use crate::coordinator::inspect::watch::{Watch, WatchEvent};
 use crate::coordinator::{Coordinator, NoQuorum};
 
 /// A subscription to lock events across groups. Dropping it ends the watch.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redlockd_cluster::hash::sha256;
-use redlockd_cluster::node::time_and_random::Env;
+use redlockd_redis::hash::sha256;
+use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
 
 /// How long a CSRF token stays valid.
@@ -90,7 +90,7 @@ mod tests {
     use std::time::SystemTime;
 
     use futures::future::BoxFuture;
-    use redlockd_cluster::node::time_and_random::SystemEnv;
+    use redlockd_redis::node::time_and_random::SystemEnv;
 
     use super::*;
 

@@ -7,9 +7,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use redlockd_api::access::ANYBODY;
-use redlockd_cluster::hash::sha256;
 use redlockd_format::health::{HealthLevel, cluster_label};
 use redlockd_format::holder::end_time;
+use redlockd_redis::hash::sha256;
 
 const STYLE: &str = include_str!("style.css");
 const REFRESH_SCRIPT: &str = include_str!("auto_refresh.js");

@@ -13,12 +13,12 @@ use maud::{Markup, html};
 use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 use redlockd_api::api::error::{ApiError, ErrorCode};
-use redlockd_cluster::task::spawn_boxed;
 use redlockd_format::counts::count;
 use redlockd_format::duration::format_proto_duration;
 use redlockd_format::holder::{DROP_IN_NOTICE, counts_as_released, held_for};
 use redlockd_format::job::split_marker_name;
 use redlockd_format::lock::{Lease, LockDescription, Occupancy};
+use redlockd_redis::task::spawn_boxed;
 use url::form_urlencoded;
 
 use super::components::{

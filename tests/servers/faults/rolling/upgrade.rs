@@ -1,7 +1,7 @@
 //! Tests a rolling upgrade of the proxies from an earlier version to this one and back, under load.
 
 use redlockd::dev::redis_cluster::RedisCluster;
-use redlockd_cluster::node::address::topology::DEFAULT_SLOTS;
+use redlockd_redis::node::address::topology::DEFAULT_SLOTS;
 
 use super::*;
 use crate::support::{

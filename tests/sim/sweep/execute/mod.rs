@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
-use redlockd_cluster::node::Operation;
+use redlockd_cluster::coordinator::lease::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_redis::node::Operation;
 use tokio::task::JoinHandle;
 
 use super::case::{

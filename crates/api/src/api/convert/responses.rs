@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::acquire::attempt::Grant;
 use redlockd_cluster::coordinator::acquire::request::QueuePosition;
-use redlockd_cluster::coordinator::hierarchical_locks::RelatedPathLocks;
-use redlockd_cluster::coordinator::holder_queries::{HolderInfo, LockStatus, NodeLockState};
+use redlockd_cluster::coordinator::inspect::hierarchical_locks::RelatedPathLocks;
+use redlockd_cluster::coordinator::inspect::holder_queries::{
+    HolderInfo, LockStatus, NodeLockState,
+};
+use redlockd_cluster::coordinator::inspect::listing::{ListedLock, LockListPage};
+use redlockd_cluster::coordinator::inspect::watch::WatchEvent;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
-use redlockd_cluster::coordinator::listing::{ListedLock, LockListPage};
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::coordinator::watch::WatchEvent;
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::validity::Validity;
 use redlockd_engine::lease::{HoldMode, LockName, OwnerLabel};

@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use redlock_types::text::format_duration;
-use redlockd_cluster::metrics::Metrics;
-use redlockd_cluster::node::time_and_random::Env;
+use redlockd_redis::metrics::Metrics;
+use redlockd_redis::node::time_and_random::Env;
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -226,8 +226,8 @@ impl AuditLog {
 mod tests {
     use std::os::unix::fs::symlink;
 
-    use redlockd_cluster::metrics::Registry;
-    use redlockd_cluster::node::time_and_random::SystemEnv;
+    use redlockd_redis::metrics::Registry;
+    use redlockd_redis::node::time_and_random::SystemEnv;
     use serde_json::json;
 
     use super::*;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use redlockd_cluster::metrics::Metrics;
-use redlockd_cluster::node::time_and_random::Env;
+use redlockd_redis::metrics::Metrics;
+use redlockd_redis::node::time_and_random::Env;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 

@@ -21,9 +21,9 @@ use opentelemetry_sdk::trace::{
     IdGenerator, RandomIdGenerator, Sampler, SamplingDecision, ShouldSample, SpanData, SpanEvents,
     SpanLinks,
 };
-use redlockd_cluster::metrics::{Metrics, RequestOutcome, Rpc};
-use redlockd_cluster::node::time_and_random::Env;
 use redlockd_cluster::trace::{SpanRecorder, Trace, TraceSpan};
+use redlockd_redis::metrics::{Metrics, RequestOutcome, Rpc};
+use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
 
 mod export;

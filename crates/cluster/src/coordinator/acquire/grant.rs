@@ -10,7 +10,7 @@ use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 
 use super::request::AcquireError;
-use crate::coordinator::history::LeaseObserver;
+use crate::coordinator::inspect::history::LeaseObserver;
 use crate::coordinator::lock_id::LockId;
 
 /// A granted lease that has not been delivered to the client yet. Dropping it releases the lease.

@@ -14,6 +14,8 @@ use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::quorum::vote_tally::VoteTally;
 use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
 use redlockd_engine::voting::round::{AcquireRound, LeaseRound, LeaseVerdict};
+use redlockd_redis::node::Operation;
+use redlockd_redis::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -24,8 +26,6 @@ use crate::coordinator::fanout::{FanOut, ask, latest_time};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::token::quorum_counter::{NodeTokenCounters, bucket};
 use crate::coordinator::{Coordinator, FencingCounter, NoQuorum, NodeDiagnostic};
-use crate::node::Operation;
-use crate::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 
 impl Coordinator {
     /// Copies a new lease into this node group while its lock is migrating here.

@@ -7,12 +7,12 @@ use redlockd_engine::lease::{LockName, LockValue};
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::voting::reply::Reply;
 use redlockd_engine::voting::round::AcquireRound;
+use redlockd_redis::node::link::operation_queue::ReplyHandler;
+use redlockd_redis::node::{Operation, ReplyMetadata};
 
 use super::request::AcquireRequest;
 use super::vote_collector::{VoteCollector, prepare};
 use crate::coordinator::Coordinator;
-use crate::node::link::operation_queue::ReplyHandler;
-use crate::node::{Operation, ReplyMetadata};
 
 /// The reply handler for passing a released lock directly to the next waiter. Each node's reply
 /// both confirms the release and votes on the waiter's new lease.

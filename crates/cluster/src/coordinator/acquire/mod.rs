@@ -25,13 +25,16 @@ pub mod multi_key;
 mod multi_key_token;
 mod no_wait;
 mod queue_report;
+pub(super) mod release_notifications;
 pub mod request;
 mod retry_loop;
 mod semaphore;
 mod turn_request;
 pub(super) mod turns;
 pub mod vote_collector;
+pub(super) mod vote_trace;
 pub mod wait_queue;
+pub(super) mod wait_reports;
 mod waiting_attempts;
 mod writer_intent;
 

@@ -12,12 +12,12 @@ use futures::stream::FuturesUnordered;
 use redlockd_engine::fencing::{BLOCK_SIZE, Token};
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::voting::round::{LeaseRound, LeaseVerdict};
+use redlockd_redis::node::Operation;
+use redlockd_redis::node::reserved_keys::BLOCK_KEY;
 
 use crate::coordinator::fanout::{ReplyWithMetadata, ask};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, FencingCounter};
-use crate::node::Operation;
-use crate::node::reserved_keys::BLOCK_KEY;
 
 impl Coordinator {
     /// Ensures that all future fencing tokens for the given locks exceed `highest`. Returns whether

@@ -10,6 +10,7 @@ use redlockd_engine::operations::semaphore::slot_name;
 use redlockd_engine::waiting::backoff::{Backoff, RETRY, fallback_poll};
 use redlockd_engine::waiting::standing::{Holder, Standing};
 use redlockd_engine::waiting::turn::{Turn, YieldStep};
+use redlockd_redis::metrics::WakeCause;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
@@ -24,7 +25,6 @@ use super::wait_queue::{WaitQueueGuard, WakeReason};
 use super::writer_intent::WaitingWriterMarker;
 use super::{debug_log, semaphore};
 use crate::coordinator::{Coordinator, operation_log};
-use crate::metrics::WakeCause;
 use crate::trace::TraceSpan;
 
 /// The delay between a release notification and the next acquire attempt.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use redlockd_engine::lease::LockName;
 use redlockd_engine::operations::semaphore::{SemaphoreSlotQuery, SlotAvailability, slot_name};
+use redlockd_redis::node::Operation;
 
 use super::attempt::{AttemptResult, FanOutOrder, start_attempt};
 use super::context::Acquisition;
@@ -17,7 +18,6 @@ use super::vote_collector::VoteCollector;
 use super::wait_queue::WakeReason;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::FanOut;
-use crate::node::Operation;
 
 /// The maximum number of semaphore slots that an acquire tries before it reports the semaphore as
 /// full.

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use redlockd_engine::lease::LockName;
 use redlockd_engine::waiting::turn_request::{REQUEST_TTL, encode, is_older};
+use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
+use redlockd_redis::node::reserved_keys::TURN_PREFIX;
+use redlockd_redis::node::{Key, Operation};
 use tokio::time::Instant;
 
 use super::request::AcquireRequest;
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::post_to_all;
-use crate::node::link::operation_queue::DiscardReplyHandler;
-use crate::node::reserved_keys::TURN_PREFIX;
-use crate::node::{Key, Operation};
 
 /// The shortest interval between two writes of one request.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

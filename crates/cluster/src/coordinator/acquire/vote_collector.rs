@@ -17,6 +17,10 @@ use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
 use redlockd_engine::voting::round::{
     AcquireRound, AcquireStep, FencingTokenVerdict, QuorumFailure,
 };
+use redlockd_redis::metrics::AttemptOutcome;
+use redlockd_redis::node::link::operation_queue::{QueuePermit, ReplyHandler};
+use redlockd_redis::node::reserved_keys::BLOCK_KEY;
+use redlockd_redis::node::{Operation, ReplyMetadata};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -24,18 +28,14 @@ use super::grant::GrantedLocks;
 use super::request::{
     AcquireError, AcquireRequest, CallerInfo, GroupMigrationRole, QueuePosition, request_hash,
 };
-use crate::coordinator::history::{LeaseEvent, LeaseObserver};
+use super::vote_trace::VoteTrace;
+use crate::coordinator::inspect::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::token::designated_counter::{
     CounterServerClient, IssuedToken, TokenReceiver,
 };
 use crate::coordinator::token::quorum_counter::bucket;
-use crate::coordinator::vote_trace::VoteTrace;
 use crate::coordinator::{Coordinator, FencingCounter, operation_log};
-use crate::metrics::AttemptOutcome;
-use crate::node::link::operation_queue::{QueuePermit, ReplyHandler};
-use crate::node::reserved_keys::BLOCK_KEY;
-use crate::node::{Operation, ReplyMetadata};
 
 /// A reply handler that counts the nodes' votes for one acquire attempt and then obtains its
 /// fencing token.

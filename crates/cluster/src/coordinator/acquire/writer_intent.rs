@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::waiting::split_wait::CONTINUATION_TIMEOUT;
+use redlockd_redis::node::Operation;
+use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use tokio::time::Instant;
 
 use super::request::{AcquireError, AcquireRequest, request_hash};
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
-use crate::node::Operation;
-use crate::node::link::operation_queue::DiscardReplyHandler;
 
 /// The TTL of the marker with which a waiting writer blocks new readers. It limits how long an
 /// abandoned marker stays on the nodes.

@@ -11,18 +11,19 @@ use redlockd_engine::lease::tombstone::TombstoneKind;
 use redlockd_engine::lease::validity::{Validity, ceil_millis};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
 use redlockd_engine::operations::lease_machine::ReleasedBy;
+use redlockd_redis::metrics::LossReason;
+use redlockd_redis::node::operation::pack;
+use redlockd_redis::node::{Key, Operation};
 
+use super::inspect::history::LeaseEvent;
 use crate::coordinator::acquire::request::{LeaseRequestContext, digest};
-use crate::coordinator::history::LeaseEvent;
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
-use crate::metrics::LossReason;
-use crate::node::operation::pack;
-use crate::node::{Key, Operation};
 
 mod in_flight_renewals;
 mod key_operation_driver;
 mod request_execution;
+pub mod revoke;
 mod shared_timer;
 
 pub(super) use in_flight_renewals::InFlightRenewals;

@@ -11,14 +11,14 @@ use redlockd_engine::lease::{HoldMode, Ttl};
 use redlockd_engine::operations::lease_machine::{
     KeyStateMachine, LeaseOperation, Loss, Outcome, ReleasedBy, Verdict,
 };
+use redlockd_redis::metrics::{LossReason, RenewalOutcome};
+use redlockd_redis::node::link::NodeLink;
 use tokio::time::Instant;
 
 use super::key_operation_driver::{KeyNodeGroups, KeyOperationDriver};
 use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum, operation_log};
-use crate::metrics::{LossReason, RenewalOutcome};
-use crate::node::link::NodeLink;
 
 /// The minimum time that a release is assumed to need to reach a quorum.
 ///

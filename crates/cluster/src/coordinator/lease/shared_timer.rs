@@ -8,9 +8,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
+use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
-
-use crate::node::time_and_random::Env;
 
 /// The maximum difference between deadlines that share a timer.
 const MAX_DEADLINE_GAP: Duration = Duration::from_millis(1);
@@ -46,8 +45,9 @@ impl SharedTimer {
 
 #[cfg(test)]
 mod tests {
+    use redlockd_redis::node::time_and_random::SystemEnv;
+
     use super::*;
-    use crate::node::time_and_random::SystemEnv;
 
     #[tokio::test(start_paused = true)]
     async fn only_close_deadlines_share_a_timer() {

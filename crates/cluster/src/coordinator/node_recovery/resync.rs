@@ -21,15 +21,15 @@ use redlockd_engine::quorum::vote_tally::ScanEligibility;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::recovery::resync_writes::{HashSeed, ResyncOp, ResyncState, SourceNodeLocks};
 use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
+use redlockd_redis::node::operation::pack;
+use redlockd_redis::node::{Key, Operation, ReplyMetadata};
 use tracing::warn;
 
 use super::{
     NodeRecovery, RETRY_DELAY, RecoveryError, RecoverySuperseded, check_recovery_reply, unexpected,
     verify_source,
 };
-use crate::coordinator::hold_repair::{index_page, is_denied};
-use crate::node::operation::pack;
-use crate::node::{Key, Operation, ReplyMetadata};
+use crate::coordinator::holds::repair::{index_page, is_denied};
 
 /// The number of locks copied to a recovering node per call. A batch delays other operations by
 /// less than 1 ms.

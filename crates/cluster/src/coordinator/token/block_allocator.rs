@@ -11,12 +11,12 @@ use redlockd_engine::fencing::next_block;
 use redlockd_engine::quorum::vote_tally::VoteTally;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
+use redlockd_redis::node::link::NodeLink;
+use redlockd_redis::node::reserved_keys::BLOCK_KEY;
+use redlockd_redis::node::time_and_random::Env;
+use redlockd_redis::node::{Operation, ReplyMetadata};
 
 use crate::coordinator::fanout::{FanOut, QuorumReplyCounter, post_to_all};
-use crate::node::link::NodeLink;
-use crate::node::reserved_keys::BLOCK_KEY;
-use crate::node::time_and_random::Env;
-use crate::node::{Operation, ReplyMetadata};
 
 /// An allocator that reserves token blocks (ranges of fencing tokens) on a quorum of the lock
 /// nodes.

@@ -18,19 +18,19 @@ use redlockd_engine::fencing::{self, BLOCK_SIZE, Token, TokenBlockEnd, TokenRese
 use redlockd_engine::mutant;
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_redis::metrics::Metrics;
+use redlockd_redis::node::link::NodeLink;
+use redlockd_redis::node::link::operation_queue::ReplyHandler;
+use redlockd_redis::node::membership::SharedMembershipState;
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
+use redlockd_redis::node::time_and_random::Env;
+use redlockd_redis::node::{Key, Operation, ReplyMetadata};
+use redlockd_redis::task::spawn_boxed;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::coordinator::fanout::{ReplyWithMetadata, ask};
 use crate::coordinator::token::block_allocator::TokenBlockAllocator;
-use crate::metrics::Metrics;
-use crate::node::link::NodeLink;
-use crate::node::link::operation_queue::ReplyHandler;
-use crate::node::membership::SharedMembershipState;
-use crate::node::reserved_keys::RECORD_KEY;
-use crate::node::time_and_random::Env;
-use crate::node::{Key, Operation, ReplyMetadata};
-use crate::task::spawn_boxed;
 
 /// The Redis key that stores the fencing token counter.
 #[doc(hidden)]

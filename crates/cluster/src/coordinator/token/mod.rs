@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 pub mod block_allocator;
-pub(super) mod counter_sync;
 pub mod designated_counter;
 pub mod quorum_counter;
 

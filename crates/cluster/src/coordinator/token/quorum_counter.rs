@@ -10,12 +10,12 @@ use std::sync::Arc;
 use redlockd_engine::fencing::BUCKETS;
 use redlockd_engine::quorum::vote_tally::ScanEligibility;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_redis::node::link::NodeLink;
+use redlockd_redis::node::reserved_keys::COUNTERS_KEY;
+use redlockd_redis::node::time_and_random::Env;
+use redlockd_redis::node::{Operation, ReplyMetadata};
 
 use crate::coordinator::fanout::ask;
-use crate::node::link::NodeLink;
-use crate::node::reserved_keys::COUNTERS_KEY;
-use crate::node::time_and_random::Env;
-use crate::node::{Operation, ReplyMetadata};
 
 /// The number of fencing token counters raised per call, which takes about 1 ms of server time.
 const BUCKETS_PER_CALL: usize = 1_000;

@@ -1,0 +1,218 @@
+//! Stores and reads lease metadata: grant time, proxy, caller address and reason.
+//!
+//! Metadata is stored on the nodes under a separate key. It is written once a lease is one second
+//! old, or immediately if the caller gave a reason. Some renewals refresh it.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures::future::join_all;
+use redlockd_engine::lease::metadata::{
+    LeaseMetadata, hides_renewals, is_refresh_due, time_since_renewal,
+};
+use redlockd_engine::lease::validity::ceil_millis;
+use redlockd_engine::lease::{HoldMode, LeaseId, LockValue, Ttl};
+use redlockd_engine::quorum::NodeIndex;
+use redlockd_engine::voting::reply::Reply;
+use tokio::time::Instant;
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::caller_info::CallerInfo;
+use crate::coordinator::fanout::{ask, post_to_all};
+use crate::coordinator::lock_id::LockId;
+use redlockd_engine::lease::identity::lease_id;
+use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
+use redlockd_redis::node::operation::pack;
+use redlockd_redis::node::{Key, Operation};
+
+pub(in crate::coordinator) fn metadata_key(lease: LeaseId) -> Key {
+    format!("redlockd:about:{lease}").into()
+}
+
+fn metadata_key_of(value: &LockValue) -> Key {
+    metadata_key(lease_id(value.as_str().as_bytes()))
+}
+
+/// Returns the operation that deletes a lease's metadata.
+pub(in crate::coordinator) fn delete_metadata(lease: LeaseId) -> Operation {
+    Operation::WriteMetadata { key: metadata_key(lease), line: "".into(), ms: 0, before: None }
+}
+
+impl Coordinator {
+    /// Queues the deletion of a lease's metadata on the nodes, without waiting for replies.
+    pub(crate) fn delete_metadata(&self, lease: LeaseId) {
+        post_to_all(
+            &self.links,
+            &Arc::new(DiscardReplyHandler),
+            self.env.now(),
+            delete_metadata(lease),
+        );
+    }
+
+    /// Replaces a lease's metadata and its TTL on every node that replies.
+    pub(crate) async fn replace_metadata(
+        &self,
+        lease: LeaseId,
+        metadata: &LeaseMetadata,
+        ttl: Duration,
+    ) {
+        self.delete_metadata(lease);
+
+        let ms = ceil_millis(LeaseMetadata::key_ttl(ttl));
+        let op = Operation::WriteMetadata {
+            key: metadata_key(lease),
+            line: metadata.write().into(),
+            ms,
+            before: None,
+        };
+        join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env))).await;
+    }
+
+    /// Writes the metadata of leases that have reached one second of age. Called periodically.
+    pub(in crate::coordinator) fn publish_pending_metadata(&self) {
+        for (id, caller_info, ttl) in self.lease_cache.take_unpublished(self.env.now()) {
+            self.write_metadata(&id, &caller_info, ttl, None);
+        }
+    }
+
+    /// Caches a lease that was delivered to its holder, and writes its metadata immediately if the
+    /// caller gave a reason.
+    pub(in crate::coordinator) fn on_granted(
+        &self,
+        id: &LockId,
+        (started, ttl): (Instant, Ttl),
+        handovers: u32,
+        caller_info: &Arc<CallerInfo>,
+    ) {
+        let has_reason = !caller_info.reason.is_empty();
+        // Cache exclusive leases only: a cache entry implies that its holder excludes all others.
+        if id.mode == HoldMode::Exclusive {
+            let unpublished = if has_reason { None } else { Some(caller_info.clone()) };
+            self.cache_lease(id, started, started + ttl.as_duration(), handovers, unpublished);
+        }
+
+        if has_reason {
+            self.write_metadata(id, caller_info, ttl.as_duration(), None);
+        }
+    }
+
+    /// Rewrites a renewed lease's metadata on the nodes if a refresh is due or the lease has moved
+    /// to a new lock ID.
+    ///
+    /// `left` is the remaining time of the key. `before` is the previous lock value if the value
+    /// changed.
+    pub(in crate::coordinator) fn refresh_metadata(
+        &self,
+        id: &LockId,
+        (ttl, left): (Ttl, Duration),
+        before: Option<&LockValue>,
+    ) {
+        let age = self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default();
+        let ttl = ttl.as_duration();
+
+        if before.is_some() || is_refresh_due(age, ttl) || hides_renewals(left, ttl) {
+            let before = before.unwrap_or(&id.value);
+            self.write_metadata(id, &CallerInfo::default(), ttl, Some(before));
+        }
+    }
+
+    /// Queues a write of a lease's metadata on the nodes.
+    ///
+    /// For a renewal, `before` is the lease's previous lock value. For a grant, it is `None`.
+    pub(in crate::coordinator) fn write_metadata(
+        &self,
+        id: &LockId,
+        caller_info: &CallerInfo,
+        ttl: Duration,
+        before: Option<&LockValue>,
+    ) {
+        let age = self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default();
+        self.metadata_cleanup.on_written(&id.value, age);
+
+        let since = id.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let metadata = LeaseMetadata {
+            since_ms: u64::try_from(since.as_millis()).unwrap_or_default(),
+            proxy: self.name().to_owned(),
+            peer: caller_info.peer.clone(),
+            reason: caller_info.reason.clone(),
+        };
+
+        let ms = u64::try_from(LeaseMetadata::key_ttl(ttl).as_millis()).unwrap_or(u64::MAX);
+        let key = metadata_key_of(&id.value);
+        let before = before
+            .map(|before| if *before == id.value { key.clone() } else { metadata_key_of(before) });
+        let op = Operation::WriteMetadata { key, line: metadata.write().into(), ms, before };
+        post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), op);
+    }
+
+    /// Reads the grant time of each lease, in Unix milliseconds, from a single node. Intended for
+    /// bulk reads. Returns an empty vector if the read fails.
+    pub(super) async fn held_since(
+        &self,
+        node: NodeIndex,
+        leases: impl Iterator<Item = LeaseId>,
+    ) -> Vec<Option<u64>> {
+        let keys: Vec<Key> = leases.map(metadata_key).collect();
+        let Some(first) = keys.first().cloned() else { return Vec::new() };
+        let read = Operation::ReadNotes { key: first, keys: pack(&keys) };
+        let (reply, _) = ask(&self.links[node], read, &*self.env).await;
+
+        let Reply::Notes(notes) = reply else { return Vec::new() };
+        notes
+            .iter()
+            .map(|(text, _)| LeaseMetadata::read(text).map(|metadata| metadata.since_ms))
+            .collect()
+    }
+
+    /// Returns the time since each lease was last renewed, or `None` if no renewal is recorded.
+    /// `leases` pairs each lease ID with its remaining validity.
+    pub(crate) async fn times_since_renewal(
+        &self,
+        leases: &[(LeaseId, Duration)],
+    ) -> Vec<Option<Duration>> {
+        let keys = leases
+            .iter()
+            .map(|(lease, _)| format!("{}:renewed", metadata_key(*lease)).into())
+            .collect();
+        let records = self.read_notes(keys).await;
+
+        records
+            .into_iter()
+            .zip(leases)
+            .map(|(record, (_, validity))| self.renewal_age(record?, *validity))
+            .collect()
+    }
+
+    /// Estimates the time since a renewal from its record, whose text is the record's initial TTL.
+    fn renewal_age(
+        &self,
+        (text, left_ms): (Arc<str>, u64),
+        validity: Duration,
+    ) -> Option<Duration> {
+        let record_ttl = Duration::from_millis(text.parse().ok()?);
+        let record_left = Duration::from_millis(left_ms);
+        let drift = Duration::from_millis(self.settings.drift.drift_ms(ceil_millis(validity)));
+        Some(time_since_renewal(record_ttl, record_left, validity + drift))
+    }
+
+    /// Returns each lease's stored metadata and how long it has been held, or `None` for a lease
+    /// without metadata.
+    pub async fn lease_metadata(
+        &self,
+        leases: impl Iterator<Item = LeaseId>,
+    ) -> Vec<Option<(LeaseMetadata, Duration)>> {
+        let keys = leases.map(metadata_key).collect();
+        let notes = self.read_notes_preferring(keys, LeaseMetadata::has_caller).await;
+        let now = Duration::from_millis(self.wall_ms());
+
+        notes
+            .into_iter()
+            .map(|note| {
+                let (text, _) = note?;
+                let metadata = LeaseMetadata::read(&text)?;
+                let held_for = now.saturating_sub(Duration::from_millis(metadata.since_ms));
+                Some((metadata, held_for))
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,11 @@
+//! Shows the state of locks: their holders, metadata, history and events.
+
+pub mod background_scan;
+pub mod hierarchical_locks;
+pub mod history;
+pub mod holder_queries;
+pub(super) mod lease_metadata;
+pub mod listing;
+pub(crate) mod metadata_cleanup;
+pub(super) mod started_releases;
+pub mod watch;
