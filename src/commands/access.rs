@@ -24,7 +24,7 @@ pub fn can(args: &CanArgs) -> ExitCode {
     };
 
     let name = &args.name;
-    let allowed = identity.rights.allow(right, name);
+    let allowed = identity.permissions.allow(right, name);
     let verdict = if allowed { "may" } else { "may not" };
     let action = match right {
         Permission::Operate => "operate".to_owned(),
@@ -56,7 +56,7 @@ fn relevant_pattern<'a>(
     right: Permission,
     name: &str,
 ) -> Option<(&'static str, &'a str)> {
-    let rights = &identity.rights;
+    let rights = &identity.permissions;
     let lists: &[(&str, &NamePatterns)] = match right {
         Permission::Lock => &[("lock", &rights.lock)],
         Permission::See => &[("see", &rights.see), ("lock", &rights.lock)],

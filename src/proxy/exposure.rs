@@ -9,7 +9,11 @@ use crate::config::{PageMode, ProxyConfig};
 /// Returns the rules that apply if there is no access file.
 pub(super) fn default_rules(config: &ProxyConfig) -> DefaultRules {
     DefaultRules {
-        requires_certificate: config.faces.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
+        requires_certificate: config
+            .front_ends
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.client_ca.is_some()),
         restricts_remote_peers: config.access.enforce,
     }
 }
@@ -18,7 +22,7 @@ pub(super) fn default_rules(config: &ProxyConfig) -> DefaultRules {
 ///
 /// An access file is no such setting, because the `lock` permission of `anybody` includes `see`.
 pub(super) fn page_admits_remote_visitors(config: &ProxyConfig) -> bool {
-    config.faces.page == PageMode::Public || !config.faces.page_hosts.is_empty()
+    config.front_ends.page == PageMode::Public || !config.front_ends.page_hosts.is_empty()
 }
 
 /// Returns a warning if other machines can call the API without credentials.
@@ -71,7 +75,8 @@ fn api_note(config: &ProxyConfig) -> Option<String> {
 }
 
 fn page_note(config: &ProxyConfig) -> Option<String> {
-    let has_local_page = config.faces.page == PageMode::On && !page_admits_remote_visitors(config);
+    let has_local_page =
+        config.front_ends.page == PageMode::On && !page_admits_remote_visitors(config);
     if !has_local_page || is_loopback(config.metrics_listen) {
         return None;
     }

@@ -46,8 +46,8 @@ pub fn load_rules(
 /// Fails if clients would send bearer tokens in plaintext to a non-loopback port, unless
 /// `allow_unsafe` permits that.
 pub fn check_token_transport(config: &ProxyConfig, access: &AccessPolicy) -> Result<(), String> {
-    let is_plain = config.faces.tls.is_none() || config.faces.plaintext;
-    let for_metrics = config.access.protect_metrics && !config.faces.metrics_tls;
+    let is_plain = config.front_ends.tls.is_none() || config.front_ends.plaintext;
+    let for_metrics = config.access.protect_metrics && !config.front_ends.metrics_tls;
     let ports = [(config.listen, is_plain), (config.metrics_listen, for_metrics)];
     let open =
         ports.into_iter().find(|(address, is_plain)| *is_plain && !address.ip().is_loopback());

@@ -251,7 +251,7 @@ async fn evicted_hold(stage: ScenarioDriver) {
     }
     stage.require("no copy after the eviction", stage.copies(0).iter().all(Option::is_none));
 
-    let is_recovering = |site| stage.world.record_at(site).is_some_and(|it| it.joining.is_some());
+    let is_recovering = |site| stage.world.record_at(site).is_some_and(|it| it.recovery.is_some());
     stage.eventually("the quarantine", || (0..nodes).all(is_recovering)).await;
     for site in 0..nodes {
         let down = Duration::from_millis(1);

@@ -58,7 +58,7 @@ impl ScenarioDriver {
     }
 
     fn is_recovering(&self, site: usize) -> bool {
-        self.world.record_at(site).is_some_and(|record| record.joining.is_some())
+        self.world.record_at(site).is_some_and(|record| record.recovery.is_some())
     }
 
     async fn renews(&self, proxy: usize, id: &LockId) -> bool {

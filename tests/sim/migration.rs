@@ -156,7 +156,7 @@ async fn partial_adoption(stage: ScenarioDriver, new_group_fails: bool) {
     let id = &held.granted.id;
     stage.require(
         "the revocation",
-        groups.revoke(&revoked, None, RevokeMode::RunsOut).await.is_ok(),
+        groups.revoke(&revoked, None, RevokeMode::AtExpiry).await.is_ok(),
     );
 
     if new_group_fails {

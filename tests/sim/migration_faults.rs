@@ -95,7 +95,7 @@ impl ScenarioDriver {
         for number in 0..2 {
             self.world.proxy(number).kill();
             let mut config = self.world.size.cluster(number, false);
-            config.group.first = Arc::new(configured.clone());
+            config.group.initial_routes = Arc::new(configured.clone());
             self.world.install_proxy(Proxy::start_with(&self.world, number, config, &SOURCE));
         }
     }

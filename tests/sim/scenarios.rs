@@ -222,8 +222,8 @@ fn a_revoked_lease_blocks_the_lock_until_it_expires_or_is_released() {
             let mut held = acquire(&alice, 0, 5_000).await;
             let promised = valid_until(&world, &held);
 
-            assert!(revoke(&world, 1, NAME, RevokeMode::RunsOut).await);
-            assert!(revoke(&world, 0, NAME, RevokeMode::RunsOut).await, "it is found again");
+            assert!(revoke(&world, 1, NAME, RevokeMode::AtExpiry).await);
+            assert!(revoke(&world, 0, NAME, RevokeMode::AtExpiry).await, "it is found again");
 
             let ttl = held.ttl;
             alice.renew(&mut held, ttl).await;

@@ -154,7 +154,7 @@ async fn watch_incarnations(world: Arc<World>, foreign: Vec<usize>) {
             let records = sites.iter().map(|site| world.record_at(*site)).enumerate();
             let records = Vec::from_iter(records.filter_map(|(node, it)| Some((node, it?))));
             for (node, own) in &records {
-                if records.iter().any(|(_, other)| other.seats[*node] > own.id) {
+                if records.iter().any(|(_, other)| other.incarnations[*node] > own.id) {
                     return violate(&world, "isolation", format!("{} is superseded", sites[*node]));
                 }
             }

@@ -85,7 +85,7 @@ impl MemoryCluster {
             quorum,
             key_prefix: "lock:".to_owned(),
             drift: DriftFactor::DEFAULT,
-            longest_line: 1_000,
+            max_waiters_per_name: 1_000,
             handover_limit: 16,
         };
         let coordinator = Coordinator::new(settings, links, counter, env, metrics);
@@ -105,7 +105,7 @@ impl MemoryCluster {
         );
         let grant = self
             .coordinator
-            .acquire_lock(spec)
+            .acquire(spec)
             .await
             .expect("acquiring an uncontended lock should succeed");
         let id = grant.lock_id();
@@ -124,7 +124,7 @@ fn cluster(names: &[Arc<str>]) -> ClusterConfig {
         max_ttl: ttl(300_000),
         drift,
         bootstrap: false,
-        teaches: true,
+        can_resync: true,
         group: Default::default(),
     }
 }

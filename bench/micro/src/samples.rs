@@ -117,7 +117,7 @@ mod tests {
         let BatchReplies { replies, .. } = exchange
             .call(&batch.iter().collect::<Vec<_>>())
             .expect("the prepared reply should decode");
-        let (released, set) = (Reply::Released { heard: Some(0) }, Reply::Yes);
+        let (released, set) = (Reply::Released { subscribers: Some(0) }, Reply::Yes);
         assert_eq!(
             replies,
             [[released.clone(), released.clone(), released], [set.clone(), set.clone(), set]]

@@ -98,9 +98,7 @@ pub async fn clients(
 
 async fn connect(url: &str, votes: bool) -> Result<(Box<dyn Connection>, ServerInfo), Error> {
     let connection =
-        RedisNode::for_address(&ServerAddress::parse(url)?, None, CONNECT_TIMEOUT, votes)
-            .connect()
-            .await?;
+        RedisNode::new(&ServerAddress::parse(url)?, None, CONNECT_TIMEOUT, votes).connect().await?;
     let probe = connection.probe().await?;
     Ok((connection, probe))
 }

@@ -97,7 +97,7 @@ async fn unhold(args: &UnholdArgs, lock: &str) -> Result<bool, CliError> {
         return Ok(false);
     }
 
-    lift(&args.client.servers, lock, holder, &args.reason).await?;
+    block_end(&args.client.servers, lock, holder, &args.reason).await?;
     args.client.print(outcome_json("lifted", lock).text("owner", &holder.owner), || {
         format!("free: {name}; lifted the hold of {owner}")
     });
@@ -118,7 +118,7 @@ async fn other_markers(client: &ClientArgs, name: &str) -> Vec<String> {
 }
 
 /// Deletes the hold of `holder` on the lock `name`.
-pub(crate) async fn lift(
+pub(crate) async fn block_end(
     servers: &ServerOptions,
     name: &str,
     holder: &Holder,

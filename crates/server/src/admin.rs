@@ -132,7 +132,7 @@ struct AccessDeniedResponse(AccessDenied);
 
 impl IntoResponse for AccessDeniedResponse {
     fn into_response(self) -> Response {
-        let status = if let AccessDenied::Stranger(_) = self.0 {
+        let status = if let AccessDenied::Unauthenticated(_) = self.0 {
             StatusCode::UNAUTHORIZED
         } else {
             StatusCode::FORBIDDEN

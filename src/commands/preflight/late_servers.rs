@@ -61,7 +61,8 @@ async fn check_group(
 /// Returns the addresses of the group's reachable nodes, or `None` if they are no quorum.
 fn reachable_quorum(router: &NodeGroupRouter, index: usize) -> Option<Vec<Arc<str>>> {
     let group = router.iter().nth(index)?;
-    let nodes = group.nodes().into_iter().filter(|node| node.status.reach == Reachability::Up);
+    let nodes =
+        group.nodes().into_iter().filter(|node| node.status.reachability == Reachability::Up);
     let addresses = Vec::from_iter(nodes.map(|node| node.address));
     group.quorum().reached(addresses.len()).then_some(addresses)
 }

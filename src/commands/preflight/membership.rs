@@ -210,16 +210,16 @@ fn marker(
 
     match view.vote_status(node, NOW) {
         // A block can end by itself, so it must not prevent a start.
-        status @ (VoteStatus::Standby(_) | VoteStatus::Foreign(_))
+        status @ (VoteStatus::Standby(_) | VoteStatus::Unfit(_))
             if view.blocked_message(node).is_none() =>
         {
             MembershipStatus::Foreign(status.reason("NODE"))
         }
-        VoteStatus::Votes
-        | VoteStatus::Unread
-        | VoteStatus::Raising
-        | VoteStatus::Listing
-        | VoteStatus::Elsewhere => MembershipStatus::Member,
+        VoteStatus::Voting
+        | VoteStatus::Unverified
+        | VoteStatus::RaisingMaxTtl
+        | VoteStatus::ChangingNodeList
+        | VoteStatus::OtherGroup => MembershipStatus::Member,
         status => MembershipStatus::Joining(status.with_shared_end(longest_quarantine).to_string()),
     }
 }

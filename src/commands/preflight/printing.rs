@@ -75,7 +75,7 @@ impl ReportPrinter<'_> {
         } else if self.details.standby.contains(&probe.address) {
             "standby"
         } else {
-            marker_text(&server.marker)
+            marker_text(&server.membership)
         }
     }
 
@@ -123,7 +123,7 @@ impl ReportPrinter<'_> {
             Err(_) => return "unreachable: see below".to_owned(),
         };
 
-        let marker = match server.marker {
+        let marker = match server.membership {
             // JSON keeps `foreign`. Text uses the state name of `redlockd nodes`.
             MembershipStatus::Foreign(_) if probe.votes => "unfit",
             _ => self.marker(probe, server),

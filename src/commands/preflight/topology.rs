@@ -172,7 +172,7 @@ fn explain_shared_primary(
     let voters = distinct.iter().filter(|node| node.is_listed).count();
     let has_quorum = Quorum::of(listed).is_some_and(|quorum| quorum.reached(voters));
     let is_new = distinct.iter().all(|node| {
-        node.probe.server.as_ref().is_ok_and(|server| server.marker == MembershipStatus::None)
+        node.probe.server.as_ref().is_ok_and(|server| server.membership == MembershipStatus::None)
     });
     let slots = node.placement.map_or(&[][..], |placement| &placement.one_slot_per_primary);
 

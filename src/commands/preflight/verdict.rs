@@ -67,7 +67,7 @@ fn obstacle(findings: &[PreflightFinding], probe: &ServerProbe) -> Option<&'stat
 }
 
 fn is_member(probe: &ServerProbe) -> bool {
-    probe.server.as_ref().is_ok_and(|server| server.marker == MembershipStatus::Member)
+    probe.server.as_ref().is_ok_and(|server| server.membership == MembershipStatus::Member)
 }
 
 fn refuses_commands(probe: &ServerProbe) -> bool {

@@ -50,7 +50,7 @@ impl ConfigValidator<'_> {
     fn config(&mut self) -> Option<ProxyConfig> {
         let listen = self.read(&settings::LISTEN);
         let metrics_listen = self.read(&settings::METRICS_LISTEN);
-        let faces = self.front_ends();
+        let front_ends = self.front_ends();
         let access = self.access();
         let audit = self.audit();
 
@@ -73,7 +73,7 @@ impl ConfigValidator<'_> {
             groups: groups?,
             listen: listen?,
             metrics_listen: metrics_listen?,
-            faces: faces?,
+            front_ends: front_ends?,
             access: access?,
             audit: audit?,
             metric_prefixes: metric_prefixes?,
@@ -169,7 +169,7 @@ impl ConfigValidator<'_> {
             ttl,
             max_hold: max_hold?,
             max_inflight: max_inflight?,
-            waiters: WaitQueueLimits { per_name: per_name?, in_all: in_all? },
+            waiters: WaitQueueLimits { per_name: per_name?, total: in_all? },
             // The cast is lossless: the value is at most 10,000.
             handover_limit: handover_limit? as u32,
         })

@@ -98,7 +98,7 @@ impl Cluster {
             max_ttl: Ttl::from_millis(10_000, Ttl::LONGEST).expect("the TTL is in range"),
             drift: DriftFactor::DEFAULT,
             bootstrap: flags & 2 != 0,
-            teaches: flags & 1 != 0,
+            can_resync: flags & 1 != 0,
             group: Default::default(),
         };
         let view = MembershipView::new(

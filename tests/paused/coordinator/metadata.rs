@@ -77,7 +77,11 @@ async fn a_deadlock_is_broken_after_100_ms_and_only_if_its_leases_are_held() {
             named(
                 name,
                 AcquireRequest {
-                    caller: Arc::new(CallerInfo { holds, refuses: true, ..CallerInfo::default() }),
+                    caller: Arc::new(CallerInfo {
+                        holds,
+                        aborts_on_deadlock: true,
+                        ..CallerInfo::default()
+                    }),
                     ..waiting()
                 },
             )

@@ -21,7 +21,7 @@ async fn burst(world: &TestCluster, slots: u32, count: usize) -> Vec<PendingAcqu
     while waiters.len() < count {
         let coordinator = world.coordinator.clone();
         let request = AcquireRequest { slots, ..waiting() };
-        waiters.push(tokio::spawn(async move { coordinator.acquire_lock(request).await }));
+        waiters.push(tokio::spawn(async move { coordinator.acquire(request).await }));
         tokio::task::yield_now().await;
     }
     waiters

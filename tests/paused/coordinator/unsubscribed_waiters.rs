@@ -35,7 +35,7 @@ async fn grants(world: &TestCluster, request: &AcquireRequest, count: usize, job
             (world.coordinator.clone(), request.clone(), grants.clone());
         workers.spawn(async move {
             let next = || AcquireRequest { received: Instant::now(), ..request.clone() };
-            while let Ok(grant) = coordinator.acquire_lock(next()).await {
+            while let Ok(grant) = coordinator.acquire(next()).await {
                 let id = grant.lock_id();
                 grant.delivered();
                 grants.fetch_add(1, Ordering::Relaxed);

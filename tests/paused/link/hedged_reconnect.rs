@@ -10,7 +10,7 @@ const REFUSED: Option<Duration> = None;
 async fn reconnect(fixture: &LinkFixture, connect_times: &[Option<Duration>]) {
     fixture.server.0.connect_times.lock().unwrap().extend(connect_times);
     fixture.server.break_connection();
-    sleep(timing().connect).await;
+    sleep(timing().connect_timeout).await;
 }
 
 /// Returns the number of the connection that carries the next operation.
@@ -66,7 +66,7 @@ async fn only_the_first_reconnect_of_an_outage_is_hedged() {
     reconnect(&fixture, &[HANGS; 8]).await;
     assert_eq!(fixture.server.connects(), 5);
 
-    sleep(timing().connect).await;
+    sleep(timing().connect_timeout).await;
     assert_eq!(fixture.server.connects(), 6);
 }
 

@@ -159,7 +159,8 @@ async fn markers_notes_and_searches_for_an_earlier_attempt_wait_only_for_their_o
 async fn a_membership_change_overlaps_with_nothing() {
     let mut fixture = distant().await;
     let (_, first) = fixture.send_now(set(1)).await;
-    let change = MembershipRecordChange { expected: "old".into(), new: "new".into(), lift: None };
+    let change =
+        MembershipRecordChange { expected: "old".into(), new: "new".into(), block_end: None };
     fixture.post(Operation::Record { key: RECORD_KEY.into(), change });
     fixture.no_call().await;
     first.all_yes();
@@ -231,5 +232,5 @@ async fn one_pause_times_out_every_call_but_does_not_open_the_circuit_breaker() 
         call.all_yes();
     }
     assert_eq!(fixture.call().await.ops, [release(9)]);
-    assert_eq!(fixture.link.status().reach, Reachability::Up);
+    assert_eq!(fixture.link.status().reachability, Reachability::Up);
 }

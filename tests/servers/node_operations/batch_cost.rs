@@ -63,7 +63,7 @@ async fn a_batch_of_retries_reads_each_member_once() {
         assert_eq!(command_count(node, "zrange"), 1);
         assert!(command_count(node, "zscore") - lookups_before <= 3 * batch.len() as i64);
         let Reply::Other(lock) = node.one(inspect(KEY)).await else { panic!("the lock is free") };
-        assert_eq!(lock.sharers, 550);
+        assert_eq!(lock.shared_holders, 550);
     }
 }
 

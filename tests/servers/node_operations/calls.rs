@@ -347,7 +347,7 @@ async fn every_call_returns_the_membership_record_from_before_its_changes() {
             change: MembershipRecordChange {
                 expected: expected.into(),
                 new: new.into(),
-                lift: None,
+                block_end: None,
             },
         };
         let calls: [(&[Operation], &str); 8] = [

@@ -72,8 +72,11 @@ async fn the_hold_index_keeps_the_eviction_marker_until_the_node_votes_again() {
         let mut expected = "redlockd/1 run_id=evicted nodes=a";
         node.control.put(RECORD_KEY, expected.as_bytes(), None);
         for (new, members) in records {
-            let change =
-                MembershipRecordChange { expected: expected.into(), new: new.into(), lift: None };
+            let change = MembershipRecordChange {
+                expected: expected.into(),
+                new: new.into(),
+                block_end: None,
+            };
             assert_eq!(
                 node.one(Operation::Record { key: RECORD_KEY.into(), change }).await,
                 Reply::Yes

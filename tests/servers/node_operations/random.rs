@@ -157,9 +157,12 @@ fn parts_of(reply: &Reply) -> (String, Option<u64>) {
         Reply::Other(stored) => {
             // If several shared holders expire almost together, any of them may be reported as the
             // last.
-            let value =
-                stored.value.as_deref().filter(|_| stored.sharers < 2).map(String::from_utf8_lossy);
-            (format!("Other {value:?} {}", stored.sharers), stored.left_ms)
+            let value = stored
+                .value
+                .as_deref()
+                .filter(|_| stored.shared_holders < 2)
+                .map(String::from_utf8_lossy);
+            (format!("Other {value:?} {}", stored.shared_holders), stored.left_ms)
         }
         Reply::Unknown(why) => (format!("Unknown {}", error(&why.kind.to_string())), None),
         Reply::HandedOver { released, no_vote: Some(why), .. } => {

@@ -71,12 +71,7 @@ impl RunningServer {
     }
 
     pub fn node(&self) -> RedisNode {
-        RedisNode::for_address(
-            &ServerAddress::parse(&self.redis.url()).unwrap(),
-            None,
-            TEST_TIMEOUT,
-            true,
-        )
+        RedisNode::new(&ServerAddress::parse(&self.redis.url()).unwrap(), None, TEST_TIMEOUT, true)
     }
 
     /// Runs a binary-safe command and returns its reply. Panics on an error reply.

@@ -38,10 +38,10 @@ pub fn writer_intent(key: &str, waiter_id: &str, waited_ms: u64, ms: u64) -> Ope
 /// Asserts that the lock has `holders` shared holders and expires in about `left_ms`.
 #[track_caller]
 pub(super) fn assert_shared(reply: &Reply, holders: u32, left_ms: u64) {
-    let Reply::Other(StoredLock { left_ms: left, sharers, .. }) = reply else {
+    let Reply::Other(StoredLock { left_ms: left, shared_holders, .. }) = reply else {
         panic!("{reply:?}")
     };
-    assert_eq!(*sharers, holders);
+    assert_eq!(*shared_holders, holders);
     assert_ttl_about(*left, Some(left_ms));
 }
 
@@ -290,7 +290,8 @@ async fn a_resync_copies_every_shared_holder() {
 
         let record =
             "redlockd/1 run_id=r max_ttl_ms=3600000 counter=quorum joining=m1 listed_ms=0 nodes=a";
-        let change = MembershipRecordChange { expected: "".into(), new: record.into(), lift: None };
+        let change =
+            MembershipRecordChange { expected: "".into(), new: record.into(), block_end: None };
         node.one(Operation::Record { key: RECORD_KEY.into(), change }).await;
         node.one(acquire(KEY, &exclusive, LONG)).await;
 

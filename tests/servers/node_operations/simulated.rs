@@ -84,7 +84,8 @@ fn a_restart_drops_the_scripts_and_unselected_keys() {
     let mut server = Server::new("one");
     server.put("lock:a", b"x", None);
     server.put("lock:b", b"x", None);
-    let ping = format!("*3\r\n$7\r\nEVALSHA\r\n$40\r\n{}\r\n$1\r\n0\r\n", scripts().free.hash);
+    let ping =
+        format!("*3\r\n$7\r\nEVALSHA\r\n$40\r\n{}\r\n$1\r\n0\r\n", scripts().fast_release.hash);
     let knows_script = |server: &mut Server| {
         !format!("{:?}", server.answer(START, ping.as_bytes())).contains("NOSCRIPT")
     };

@@ -39,7 +39,7 @@ fn parse_wake(message: &str) -> (&str, &str) {
 }
 
 fn released_to(subscribers: u32) -> Reply {
-    Reply::Released { heard: Some(subscribers) }
+    Reply::Released { subscribers: Some(subscribers) }
 }
 
 async fn next(subscription: &mut dyn PubSubConnection) -> std::sync::Arc<str> {

@@ -21,8 +21,8 @@ fn owned(nonce: u128) -> LockValue {
 }
 
 fn parse_event(message: &str) -> (LockEventKind, String, u64, String, String) {
-    let LockEvent { what, lease, ms, owner, key } = LockEvent::read(message).unwrap();
-    (what, lease.to_owned(), ms, owner.to_owned(), key.to_owned())
+    let LockEvent { kind, lease, ms, owner, key } = LockEvent::read(message).unwrap();
+    (kind, lease.to_owned(), ms, owner.to_owned(), key.to_owned())
 }
 
 #[tokio::test]

@@ -39,7 +39,7 @@ pub struct Endpoint {
 impl Endpoint {
     pub fn all_nodes_vote(&self) -> bool {
         let mut nodes = self.proxy.coordinator.iter().flat_map(|group| group.nodes());
-        nodes.all(|node| node.status.vote_status == Some(VoteStatus::Votes))
+        nodes.all(|node| node.status.vote_status == Some(VoteStatus::Voting))
     }
 
     /// Drops matching operations to all servers except `reached`, replacing any earlier filter.

@@ -106,7 +106,7 @@ impl WorldConfig {
             },
             drift: DriftFactor::DEFAULT,
             bootstrap,
-            teaches: true,
+            can_resync: true,
             group: NodeGroupConfig {
                 key_prefix: self.key_prefix(proxy).into(),
                 ..NodeGroupConfig::default()

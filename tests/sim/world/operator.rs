@@ -26,19 +26,19 @@ pub async fn revoke_randomly(world: Arc<World>, names: usize, until: RunTime) {
         // A paused or killed proxy does not respond.
         tokio::select! {
             biased;
-            _ = revoke(&world, proxy, &name, RevokeMode::RunsOut) => {}
+            _ = revoke(&world, proxy, &name, RevokeMode::AtExpiry) => {}
             () = shared.sleep(Duration::from_secs(4)) => {}
         }
     }
 }
 
 /// Revokes a lease as the `Revoke` RPC does. Returns whether there was a lease to revoke.
-pub async fn revoke(world: &Arc<World>, proxy: usize, name: &str, manner: RevokeMode) -> bool {
+pub async fn revoke(world: &Arc<World>, proxy: usize, name: &str, mode: RevokeMode) -> bool {
     let shared = &world.shared;
     let proxy = world.proxy(proxy);
     proxy.gate.wait_until_running(shared.time).await;
     let revoked =
-        proxy.coordinator.revoke(&LockName::new(name).expect("a good name"), None, manner).await;
+        proxy.coordinator.revoke(&LockName::new(name).expect("a good name"), None, mode).await;
     shared.note(format_args!("the operator revokes {name} at proxy {}: {revoked:?}", proxy.number));
     let Ok(RevokeOutcome::Ending(taken) | RevokeOutcome::Deleted(taken)) = revoked else {
         return false;
@@ -105,8 +105,10 @@ pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
                 continue;
             }
 
-            if matches!(begun, Ok(_) | Err(MigrationStartError::Not(PrefixMigrationError::IsThere)))
-            {
+            if matches!(
+                begun,
+                Ok(_) | Err(MigrationStartError::Refused(PrefixMigrationError::AlreadyInGroup))
+            ) {
                 break;
             }
         }

@@ -38,14 +38,14 @@ pub fn scripts() -> Arc<Scripts> {
 /// Returns the SHA-1 hash of a precompiled script's source, or `None` for any other script.
 pub fn hash(text: &str) -> Option<String> {
     let known = scripts();
-    let known = [&known.batch, &known.free].into_iter().find(|script| script.text == text);
+    let known = [&known.batch, &known.fast_release].into_iter().find(|script| script.text == text);
     known.map(|script| script.hash.to_string())
 }
 
 /// Runs the production script with the given hash.
 pub fn run(data: &mut Keyspace, hash: &str, keys: &[Vec<u8>], args: &[Vec<u8>]) -> ScriptResult {
     let known = scripts();
-    let which = [&known.batch, &known.free]
+    let which = [&known.batch, &known.fast_release]
         .iter()
         .position(|script| *script.hash == *hash)
         .expect("a script that ships");
@@ -103,7 +103,7 @@ impl Interpreter {
             lua.load(include_str!("redis.lua")).set_name("@redis.lua").call((command, sha1hex))?;
         let scripts = Arc::new(Scripts::with_hasher(sha1));
         let compile = |script: &str| lua.load(script).set_name("@user_script").into_function();
-        let compiled = [compile(scripts.batch.text)?, compile(scripts.free.text)?];
+        let compiled = [compile(scripts.batch.text)?, compile(scripts.fast_release.text)?];
         Ok(Self { lua, scripts, compiled, execute, data })
     }
 

@@ -159,11 +159,11 @@ impl CallerResourceUsage {
     /// Checks that the caller is below its identity's limit for the resource `pool`.
     ///
     /// `own` is the number of units of that resource that the caller already uses.
-    fn check_limit(&self, pool: LimitedResource, own: usize) -> Result<(), LimitExceeded> {
+    fn check_limit(&self, resource: LimitedResource, own: usize) -> Result<(), LimitExceeded> {
         let Some(limits) = &self.limits else { return Ok(()) };
-        match limits.bound(pool) {
-            Some(bound) if own >= bound => {
-                Err(LimitExceeded { pool, bound, of: Some(limits.clone()) })
+        match limits.bound(resource) {
+            Some(limit) if own >= limit => {
+                Err(LimitExceeded { resource, limit, identity: Some(limits.clone()) })
             }
             _ => Ok(()),
         }
@@ -183,9 +183,9 @@ impl CallerResourceUsage {
         match update {
             Ok(_) => Ok(()),
             Err(_) => Err(LimitExceeded {
-                pool: LimitedResource::Calls,
-                bound: rate as usize,
-                of: Some(limits.clone()),
+                resource: LimitedResource::Calls,
+                limit: rate as usize,
+                identity: Some(limits.clone()),
             }),
         }
     }
@@ -195,12 +195,12 @@ impl CallerResourceUsage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitExceeded {
     /// The exhausted resource.
-    pub pool: LimitedResource,
+    pub resource: LimitedResource,
     /// The value of the limit that was reached.
-    pub bound: usize,
+    pub limit: usize,
     /// The limits of the caller's identity, if one of them was exceeded. `None` means that a
     /// proxy-wide limit was exceeded.
-    pub of: Option<Arc<IdentityLimits>>,
+    pub identity: Option<Arc<IdentityLimits>>,
 }
 
 /// The proxy-wide resource limits and their current usage.
@@ -425,24 +425,24 @@ impl AdmissionControl {
         self.acquire_permit_at(pool as usize, pool, caller)
     }
 
-    /// Takes a permit from the pool at `index`. An error names `pool`.
+    /// Takes a permit from the pool at `index`. An error names `resource`.
     fn acquire_permit_at(
         self: &Arc<Self>,
         index: usize,
-        pool: LimitedResource,
+        resource: LimitedResource,
         caller: &CallerResourceUsage,
     ) -> Result<Permit, LimitExceeded> {
-        let bound = self.bounds[index];
+        let limit = self.bounds[index];
         let in_use = self.in_use[index].fetch_add(1, Ordering::Relaxed);
         let own = caller.state.in_use[index].fetch_add(1, Ordering::Relaxed);
 
         // If a check fails, dropping the permit restores the counters.
         let permit = Permit { admission: self.clone(), caller: caller.clone(), pool: index };
-        caller.check_limit(pool, own)?;
-        if has_capacity(bound, in_use, own) {
+        caller.check_limit(resource, own)?;
+        if has_capacity(limit, in_use, own) {
             Ok(permit)
         } else {
-            Err(LimitExceeded { pool, bound, of: None })
+            Err(LimitExceeded { resource, limit, identity: None })
         }
     }
 
@@ -522,7 +522,7 @@ mod tests {
             .map(|_| admission.acquire_permit(LimitedResource::Waiters, &caller).ok().unwrap());
         let full = admission.acquire_permit(LimitedResource::Waiters, &caller).err().unwrap();
         assert_eq!(
-            (full.pool, full.bound, &*full.of.unwrap().identity),
+            (full.resource, full.limit, &*full.identity.unwrap().identity),
             (LimitedResource::Waiters, 2, "ci")
         );
         assert!(

@@ -95,9 +95,9 @@ impl Api {
         let requested = spec.name.clone();
 
         let outcome = if spec.caller.takes_over {
-            Box::pin(self.sessions.take_over_lock(spec, authorizer)).await?
+            Box::pin(self.sessions.take_over(spec, authorizer)).await?
         } else {
-            self.coordinator.acquire_lock(spec).await
+            self.coordinator.acquire(spec).await
         };
 
         let grant = match outcome {
@@ -125,9 +125,9 @@ impl Api {
                 if !options.abandon
                     && is_one_lock
                     && self.coordinator.may_be_hold(&blocking, retry_after)
-                    && authorizer
-                        .visibility()
-                        .is_none_or(|rights| rights.allow(Permission::See, blocking.as_str()))
+                    && authorizer.visibility().is_none_or(|permissions| {
+                        permissions.allow(Permission::See, blocking.as_str())
+                    })
                 {
                     Box::pin(acquire_options::describe_hold(
                         &self.coordinator,

@@ -41,7 +41,7 @@ pub(super) fn caller_info(
     authorizer: &CallerAuthorizer,
 ) -> Result<Arc<CallerInfo>, InvalidField> {
     let proto::AcquireRequest { reason, while_holding, deadlock, .. } = message;
-    let refuses = match proto::DeadlockPolicy::try_from(*deadlock) {
+    let aborts_on_deadlock = match proto::DeadlockPolicy::try_from(*deadlock) {
         Ok(policy) => policy == proto::DeadlockPolicy::Refuse,
         Err(_) => {
             return Err(invalid_field(
@@ -89,7 +89,7 @@ pub(super) fn caller_info(
         peer,
         reason: reason.clone(),
         holds,
-        refuses,
+        aborts_on_deadlock,
         takes_over,
         sees_all: authorizer.visibility().is_none(),
     }))

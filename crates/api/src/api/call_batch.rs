@@ -78,7 +78,7 @@ impl Api {
         for entry in entries {
             // The error must not reveal the prefixes of other tenants.
             if let Some((prefix, place)) = entry
-                && visible.as_ref().is_none_or(|rights| rights.can_see_prefix(prefix))
+                && visible.as_ref().is_none_or(|permissions| permissions.can_see_prefix(prefix))
             {
                 prefixes.insert(&**prefix);
                 groups.insert((&**place.group(), &**place.destination()));
@@ -96,7 +96,7 @@ impl Api {
         self.coordinator.metrics().count_batch_split();
         let prefixes = Vec::from_iter(prefixes.into_iter().take(MAX_LISTED_PREFIXES)).join("\n");
         Err(ApiError {
-            detail: ApiErrorDetail::Facts("MIXED_GROUPS", vec![("prefixes", prefixes)]),
+            detail: ApiErrorDetail::ErrorInfo("MIXED_GROUPS", vec![("prefixes", prefixes)]),
             ..ApiError::new(
                 ErrorCode::FailedPrecondition,
                 "the calls belong to several node groups, so none was run; send one batch per \

@@ -72,8 +72,8 @@ impl Api {
         let status = status?;
         let mut related = related?;
         if let Some((ancestor, _)) = &related.above
-            && let Some(rights) = authorizer.visibility()
-            && !rights.allow(Permission::See, ancestor.as_str())
+            && let Some(permissions) = authorizer.visibility()
+            && !permissions.allow(Permission::See, ancestor.as_str())
         {
             related.above = None;
         }

@@ -72,7 +72,7 @@ fn to_status(failure: &ApiError, limits: DiagnosticLimits) -> Status {
         ApiErrorDetail::Field(InvalidField { field, problem }) => {
             details.add_bad_request_violation(*field, problem);
         }
-        ApiErrorDetail::Facts(reason, fields) => {
+        ApiErrorDetail::ErrorInfo(reason, fields) => {
             let fields = fields.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
             details.set_error_info(*reason, DOMAIN, fields.collect::<HashMap<_, _>>());
         }

@@ -94,7 +94,7 @@ fn is_listed(name: &LockName, prefix: &str, visibility: Option<&PermissionSet>) 
 /// Returns whether a caller with the permissions `visibility` may view the lock `name`. `None`
 /// means that the caller may view all locks.
 fn is_visible(name: &str, visibility: Option<&PermissionSet>) -> bool {
-    visibility.is_none_or(|rights| rights.allow(Permission::See, name))
+    visibility.is_none_or(|permissions| permissions.allow(Permission::See, name))
 }
 
 /// The wait queue of one lock, merged across all proxies.
@@ -111,7 +111,7 @@ fn merge_queues(
 ) -> Vec<proto::WaitingLine> {
     let mut found: BTreeMap<&str, MergedQueue<'_>> = BTreeMap::new();
     for report in reports {
-        for queue in report.lines.iter().filter(|queue| is_wanted(&queue.name)) {
+        for queue in report.queues.iter().filter(|queue| is_wanted(&queue.name)) {
             let (waiters, first) = found.entry(display_name(&queue.name)).or_default();
             *waiters = waiters.saturating_add(queue.waiters);
             first.extend(queue.first.iter().map(|waiter| (&*report.proxy, waiter)));
@@ -142,7 +142,7 @@ fn proto_waiter(
     proto::Waiter {
         owner: waiter.owner.clone(),
         waited: Some(proto_duration(Duration::from_millis(waiter.waited_ms))),
-        waits_still: Some(proto_duration(Duration::from_millis(waiter.more_ms))),
+        waits_still: Some(proto_duration(Duration::from_millis(waiter.wait_left_ms))),
         proxy: proxy.to_owned(),
         mode: proto_mode(waiter.mode),
         holds: holds.filter(|name| is_visible(name, visibility)).map(str::to_owned).collect(),

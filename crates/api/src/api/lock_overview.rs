@@ -111,7 +111,9 @@ impl Api {
         let (activity, now) = (self.admission.activity(), self.coordinator.now());
         let contended = activity.contended_locks(now, |name| {
             name.starts_with(prefix.as_str())
-                && seen_by.as_ref().is_none_or(|rights| rights.allow(Permission::See, name))
+                && seen_by
+                    .as_ref()
+                    .is_none_or(|permissions| permissions.allow(Permission::See, name))
         });
 
         let own_identity_only = !sees_cluster(authorizer);
@@ -221,7 +223,7 @@ impl Api {
 
 /// Returns whether the caller may see the Redis servers and the other callers.
 fn sees_cluster(authorizer: &CallerAuthorizer) -> bool {
-    authorizer.identity().is_ok_and(|identity| identity.is_none_or(|it| it.rights.operate))
+    authorizer.identity().is_ok_and(|identity| identity.is_none_or(|it| it.permissions.operate))
 }
 
 fn too_many_views() -> ApiError {

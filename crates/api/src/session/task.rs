@@ -313,7 +313,7 @@ impl Session {
     /// leases are handled as if the connection had been lost.
     pub(super) fn end_out_of_order(&mut self, seq: Seq, after: Seq) {
         self.on_broken();
-        self.shared.end(SessionEndReason::Disorder { seq, after });
+        self.shared.end(SessionEndReason::OutOfOrder { seq, after });
     }
 
     /// Closes the session cleanly and releases all its leases.

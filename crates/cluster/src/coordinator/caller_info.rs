@@ -15,7 +15,7 @@ pub struct CallerInfo {
     /// writers.
     pub holds: Vec<HeldLease>,
     /// Whether the caller allows its request to be aborted to break a deadlock.
-    pub refuses: bool,
+    pub aborts_on_deadlock: bool,
     /// Whether to revoke the current holder's lease before waiting.
     pub takes_over: bool,
     /// Whether the caller has permission to see all locks.

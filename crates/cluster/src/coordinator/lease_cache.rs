@@ -152,7 +152,7 @@ impl LeaseCache {
                 value: entry.value.clone(),
                 token: None,
                 granted_at: entry.granted_at,
-                bundle: None,
+                keys: None,
             };
             due.push((id, caller_info, entry.ends.saturating_duration_since(now)));
         }
@@ -258,7 +258,7 @@ mod tests {
             value: LockValue::new(nonce, None, None),
             token: Token::new(token),
             granted_at: UNIX_EPOCH,
-            bundle: None,
+            keys: None,
         }
     }
 

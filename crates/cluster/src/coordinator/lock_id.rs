@@ -67,7 +67,7 @@ pub struct LockId {
     /// The grant time on the granting proxy's wall clock. Used only to report hold times.
     pub granted_at: SystemTime,
     /// All keys of a multi-key lease. Boxed because most leases have a single key.
-    pub bundle: Option<Box<MultiKeyLeaseLocks>>,
+    pub keys: Option<Box<MultiKeyLeaseLocks>>,
 }
 
 /// The reason why a string could not be decoded as a lock ID.
@@ -96,7 +96,7 @@ impl LockId {
     /// Returns the ID that this lease has after a downgrade to shared mode.
     pub fn shared(&self) -> Self {
         let mut id = Self { mode: HoldMode::Shared, ..self.clone() };
-        if let Some(keys) = &mut id.bundle {
+        if let Some(keys) = &mut id.keys {
             for key in &mut keys.0 {
                 key.mode = HoldMode::Shared;
             }
@@ -116,34 +116,34 @@ impl LockId {
             .into_iter()
             .map(|Self { name, mode, value, .. }| HeldKey { name, mode, value })
             .collect();
-        Self { mode, value, bundle: Some(Box::new(MultiKeyLeaseLocks(keys))), ..self.clone() }
+        Self { mode, value, keys: Some(Box::new(MultiKeyLeaseLocks(keys))), ..self.clone() }
     }
 
     /// Splits a multi-key lease into one ID per key. Returns `None` for a single-key lease.
     pub fn parts(&self) -> Option<Vec<Self>> {
-        let keys = self.bundle.as_ref()?;
+        let keys = self.keys.as_ref()?;
         let parts = keys.0.iter().map(|HeldKey { name, mode, value }| Self {
             name: name.clone(),
             mode: *mode,
             value: value.clone(),
             token: self.token,
             granted_at: self.granted_at,
-            bundle: None,
+            keys: None,
         });
         Some(parts.collect())
     }
 
     /// Returns the name of every key, in the order of [`Self::parts`].
     pub(crate) fn key_names(&self) -> impl Iterator<Item = &LockName> {
-        let several = self.bundle.iter().flat_map(|keys| &keys.0).map(|key| &key.name);
-        several.chain(self.bundle.is_none().then_some(&self.name))
+        let several = self.keys.iter().flat_map(|keys| &keys.0).map(|key| &key.name);
+        several.chain(self.keys.is_none().then_some(&self.name))
     }
 
     /// Returns the lock names that the holder requested, with their secret values.
     ///
     /// Omits the ancestor and subtree keys that are added for a hierarchical name.
     pub fn requested_keys(&self) -> impl Iterator<Item = (&LockName, &LockValue)> {
-        let (one, several) = match &self.bundle {
+        let (one, several) = match &self.keys {
             Some(keys) => (None, &keys.0[..]),
             None => (Some((&self.name, &self.value)), &[][..]),
         };
@@ -171,7 +171,7 @@ impl LockId {
     }
 
     fn is_subtree(&self) -> bool {
-        self.bundle
+        self.keys
             .iter()
             .flat_map(|keys| &keys.0)
             .any(|key| key.name.subtree_root().is_some() && key.mode == HoldMode::Exclusive)
@@ -182,7 +182,7 @@ impl LockId {
     /// Permissions are checked only for [`Self::names`], so an edited ID must not carry any other
     /// key.
     fn names_cover_all_keys(&self) -> bool {
-        let mut keys = self.bundle.iter().flat_map(|keys| &keys.0);
+        let mut keys = self.keys.iter().flat_map(|keys| &keys.0);
         keys.all(|key| self.names().any(|name| is_implied_by(&key.name, key.mode, name)))
     }
 
@@ -194,12 +194,12 @@ impl LockId {
 
         let mut bytes = Vec::with_capacity(23 + name.len() + value.len());
         let (version, tag) =
-            if self.bundle.is_some() { ("2", MULTI_KEY_TAG) } else { version_and_tag(self.mode) };
+            if self.keys.is_some() { ("2", MULTI_KEY_TAG) } else { version_and_tag(self.mode) };
         bytes.push(tag);
         bytes.extend(u64::try_from(granted_ms).unwrap_or_default().to_be_bytes());
         bytes.extend(self.token.map_or(0, Token::get).to_be_bytes());
 
-        match &self.bundle {
+        match &self.keys {
             Some(keys) => keys.write(&self.name, &mut bytes),
             None => {
                 // The cast is lossless: a name has at most 512 bytes.
@@ -264,7 +264,7 @@ impl LockId {
             if keys.0[..main].iter().any(|key| key.name == name) {
                 return None;
             }
-            let id = Self { name, mode, value, token, granted_at, bundle: Some(Box::new(keys)) };
+            let id = Self { name, mode, value, token, granted_at, keys: Some(Box::new(keys)) };
             return id.names_cover_all_keys().then_some(id);
         }
 
@@ -280,7 +280,7 @@ impl LockId {
             value: parse_granted_value(std::str::from_utf8(value).ok()?)?,
             token,
             granted_at,
-            bundle: None,
+            keys: None,
         })
     }
 }
@@ -375,7 +375,7 @@ mod tests {
             value: LockValue::new(7, None, None),
             token: Token::new(token),
             granted_at: UNIX_EPOCH + Duration::from_millis(1_700_000_000_123),
-            bundle: None,
+            keys: None,
         }
     }
 
@@ -391,13 +391,7 @@ mod tests {
         };
         let keys: Vec<HeldKey> = (0..).zip(names).map(key).collect();
         let HeldKey { name, mode, value } = keys[main].clone();
-        LockId {
-            name,
-            mode,
-            value,
-            bundle: Some(Box::new(MultiKeyLeaseLocks(keys))),
-            ..id("x", 12)
-        }
+        LockId { name, mode, value, keys: Some(Box::new(MultiKeyLeaseLocks(keys))), ..id("x", 12) }
     }
 
     #[test]
@@ -444,7 +438,7 @@ mod tests {
         let exclusive = LockId { value: value.clone(), ..id("a", 2) };
         let multi_key_ids = (0..3).map(|position| {
             let mut id = multi_key_id(&["//a/b", "c", "redlockd:tree://a"], 0, "");
-            id.bundle.as_mut().unwrap().0[position].value = value.clone();
+            id.keys.as_mut().unwrap().0[position].value = value.clone();
             id
         });
         for id in [exclusive.shared(), exclusive].into_iter().chain(multi_key_ids) {
@@ -468,7 +462,7 @@ mod tests {
     #[test]
     fn multi_key_ids_that_encoding_would_change_are_rejected() {
         let mut id = multi_key_id(&["first", "other"], 1, "");
-        id.bundle.as_mut().unwrap().0[0].value = LockValue::with_head(7, None, None);
+        id.keys.as_mut().unwrap().0[0].value = LockValue::with_head(7, None, None);
         assert!(LockId::decode(&id.encode()).is_ok());
         for (from, to) in [(".0.0.", ";0.0."), ("first", "other")] {
             assert_eq!(LockId::decode(&edited(&id, from, to)), Err(LockIdError::Damaged), "{to}");
@@ -478,7 +472,7 @@ mod tests {
     #[test]
     fn a_multi_key_id_cannot_hide_a_key_from_the_permission_check() {
         let mut mixed_modes = multi_key_id(&["allowed", "forbidden"], 0, "");
-        mixed_modes.bundle.as_mut().unwrap().0[0].mode = HoldMode::Shared;
+        mixed_modes.keys.as_mut().unwrap().0[0].mode = HoldMode::Shared;
         for id in [
             mixed_modes,
             multi_key_id(&["//a/b", "redlockd:tree://a"], 1, ""),

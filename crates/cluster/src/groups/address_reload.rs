@@ -162,7 +162,9 @@ impl NodeGroup {
         let is_acceptable = match (health, has_moved) {
             (ServerHealth::Up, _) => true,
             // A new server needs a recovery before it votes.
-            (ServerHealth::Quarantined, _) => server.status.vote_status != Some(VoteStatus::Unread),
+            (ServerHealth::Quarantined, _) => {
+                server.status.vote_status != Some(VoteStatus::Unverified)
+            }
             (_, None) => !self.first().has_wrong_server(node),
             (_, Some(true)) => server.status.vote_status.is_some_and(|it| it.is_standby()),
             (_, Some(false)) => !was_up && !server.is_login_refused(),
@@ -186,7 +188,7 @@ impl NodeGroup {
 
     /// Passes the waiters, and the right to write membership records, to `successor`.
     fn hand_over_to(&self, successor: &Self) {
-        for (old, new) in self.shards.iter().zip(&successor.shards) {
+        for (old, new) in self.workers.iter().zip(&successor.workers) {
             if let Some(membership) = &old.membership {
                 membership.set_read_only(true);
             }

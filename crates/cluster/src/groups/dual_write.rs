@@ -79,7 +79,7 @@ pub(super) async fn acquire(
     spec: &AcquireRequest,
 ) -> Result<Grant, AcquireError> {
     let source = from
-        .acquire_lock(AcquireRequest { migration_role: GroupMigrationRole::First, ..spec.clone() })
+        .acquire(AcquireRequest { migration_role: GroupMigrationRole::Source, ..spec.clone() })
         .await?;
 
     // The node addresses may have been reloaded during the wait.

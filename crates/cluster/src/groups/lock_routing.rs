@@ -40,7 +40,7 @@ impl LockLocation<'_> {
     /// Fails while a migration has paused grants.
     async fn acquire(self, spec: &AcquireRequest) -> Result<Grant, AcquireError> {
         match self {
-            Self::In(coordinator) => coordinator.acquire_lock(spec.clone()).await,
+            Self::In(coordinator) => coordinator.acquire(spec.clone()).await,
             Self::Moving {
                 from,
                 to,
@@ -101,9 +101,9 @@ impl NodeGroupRouter {
 
     /// Acquires a lock in the group that serves it. See [`Coordinator::acquire_lock`].
     #[doc(hidden)]
-    pub async fn acquire_lock(&self, spec: AcquireRequest) -> Result<Grant, AcquireError> {
+    pub async fn acquire(&self, spec: AcquireRequest) -> Result<Grant, AcquireError> {
         if self.is_single_group() && spec.options.hold_for.is_none() {
-            return self.default_group().shard_for(&spec.name).acquire_lock(spec).await;
+            return self.default_group().shard_for(&spec.name).acquire(spec).await;
         }
 
         // Box rarely used paths: they would otherwise enlarge every request's future, which is
@@ -114,7 +114,7 @@ impl NodeGroupRouter {
     /// Acquires a lock and sends the result to `answer`. The future must be polled to completion.
     /// To cancel the attempt, drop the receiver of `answer`.
     #[doc(hidden)]
-    pub async fn acquire_lock_with_reply(
+    pub async fn acquire_with_reply(
         &self,
         spec: AcquireRequest,
         mut answer: oneshot::Sender<Result<Grant, AcquireError>>,

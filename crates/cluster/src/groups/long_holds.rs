@@ -195,7 +195,7 @@ impl NodeGroupRouter {
         self.migrate_holds_under(routes, own).await?;
 
         // The routing table also applies to the other applications on these nodes.
-        let listed = source.shards[0]
+        let listed = source.workers[0]
             .membership
             .iter()
             .flat_map(|membership| membership.stored_key_prefixes());

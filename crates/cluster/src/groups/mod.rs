@@ -99,7 +99,7 @@ impl NodeGroupRouter {
         Self::new(
             vec![NodeGroup {
                 name: DEFAULT_GROUP.into(),
-                shards: vec![WorkerConnections { coordinator, membership: None }],
+                workers: vec![WorkerConnections { coordinator, membership: None }],
             }],
             RoutingTable::default(),
         )
@@ -301,7 +301,7 @@ impl NodeGroupRouter {
     #[doc(hidden)]
     pub fn take_resumption(&self) -> bool {
         let mut has_resumed = false;
-        for shard in self.iter().flat_map(|group| &group.shards) {
+        for shard in self.iter().flat_map(|group| &group.workers) {
             if let Some(membership) = &shard.membership
                 && shard.coordinator.quorum().reached(shard.coordinator.voting())
             {

@@ -22,7 +22,7 @@ pub struct NodeGroup {
     /// The name of the group.
     pub name: Arc<str>,
     /// The connections to the group's servers, one set per worker thread. Never empty.
-    pub shards: Vec<WorkerConnections>,
+    pub workers: Vec<WorkerConnections>,
 }
 
 /// One worker thread's connections to all servers of a group.
@@ -39,12 +39,12 @@ impl NodeGroup {
     /// Returns the first worker thread's coordinator, for operations that are not tied to one lock
     /// name.
     pub(super) fn first(&self) -> &Arc<Coordinator> {
-        &self.shards[0].coordinator
+        &self.workers[0].coordinator
     }
 
     /// Returns the coordinator of the worker thread that handles the lock `name`.
     pub(super) fn shard_for(&self, name: &LockName) -> &Arc<Coordinator> {
-        match &self.shards[..] {
+        match &self.workers[..] {
             [only] => &only.coordinator,
             all => {
                 let hash = crc32fast::hash(affinity_key(name.as_str()).as_bytes());
@@ -54,12 +54,12 @@ impl NodeGroup {
     }
 
     pub(super) fn coordinators(&self) -> impl Iterator<Item = &Arc<Coordinator>> {
-        self.shards.iter().map(|shard| &shard.coordinator)
+        self.workers.iter().map(|shard| &shard.coordinator)
     }
 
     /// Makes this group follow the proxy's routing table.
     pub(super) fn attach_routing(&self, routing: &Arc<SharedRoutingTable>) {
-        for WorkerConnections { coordinator, membership } in &self.shards {
+        for WorkerConnections { coordinator, membership } in &self.workers {
             if let Some(membership) = membership {
                 membership.attach_routing(routing);
             }
@@ -75,7 +75,7 @@ impl NodeGroup {
     /// Returns the name of each node, in configuration order.
     #[doc(hidden)]
     pub fn node_names(&self) -> Vec<Arc<str>> {
-        match &self.shards[0].membership {
+        match &self.workers[0].membership {
             Some(membership) => membership.node_names(),
             None => self.first().addresses().cloned().collect(),
         }

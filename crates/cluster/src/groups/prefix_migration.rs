@@ -26,11 +26,11 @@ const TABLE_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationStartError {
     /// The named group is not configured on this proxy.
-    Unknown(Arc<str>),
+    UnknownGroup(Arc<str>),
     /// The current routing table does not permit the migration.
-    Not(PrefixMigrationError),
+    Refused(PrefixMigrationError),
     /// Required nodes or fencing counters are unavailable or not ready.
-    Missing(NoQuorum),
+    NodesUnavailable(NoQuorum),
     /// The prefix might have migrated too recently. The field is how long to wait.
     ///
     /// Until then, keys left in the prefix's previous group could block renewals.
@@ -57,7 +57,7 @@ impl NodeGroupRouter {
         loop {
             let changes = self.routing.changes();
             match self.try_start_migration(prefix, to).await {
-                Err(MigrationStartError::Missing(_)) if self.now() < until => {
+                Err(MigrationStartError::NodesUnavailable(_)) if self.now() < until => {
                     self.wait_for_routing_change(changes, until).await
                 }
                 outcome => return outcome,
@@ -66,7 +66,7 @@ impl NodeGroupRouter {
     }
 
     fn migration_group(&self, name: &str) -> Result<&NodeGroup, MigrationStartError> {
-        self.group_named(name).map_err(|_| MigrationStartError::Unknown(name.into()))
+        self.group_named(name).map_err(|_| MigrationStartError::UnknownGroup(name.into()))
     }
 
     async fn try_start_migration(
@@ -83,7 +83,7 @@ impl NodeGroupRouter {
         }
 
         let next = routes.start(prefix, &to.name, MigrationPhase::Copying);
-        let next = Arc::new(next.map_err(MigrationStartError::Not)?);
+        let next = Arc::new(next.map_err(MigrationStartError::Refused)?);
         let from = self.migration_group(routes.placement_of_prefix(prefix).group())?;
 
         // Stale keys from an earlier migration would block locks.
@@ -95,10 +95,10 @@ impl NodeGroupRouter {
         // Require every node: any one of them may later be the only node that still has the table.
         for group in [from, to] {
             if group.nodes_with_table(&routes) < group.quorum().listed() {
-                return Err(MigrationStartError::Missing(group_unavailable(group)));
+                return Err(MigrationStartError::NodesUnavailable(group_unavailable(group)));
             }
         }
-        check_readiness(from, to).await.map_err(MigrationStartError::Missing)?;
+        check_readiness(from, to).await.map_err(MigrationStartError::NodesUnavailable)?;
 
         // The ballot keeps one proxy from committing the migration while another aborts it.
         if let Some(number) = next.ballot_number(prefix) {
@@ -106,14 +106,16 @@ impl NodeGroupRouter {
             let replies =
                 from.first().exchange_ballot(CommitVoteAction::Create, number, empty).await;
             if replies.stored_on() < from.quorum().listed() {
-                return Err(MigrationStartError::Missing(group_unavailable(from)));
+                return Err(MigrationStartError::NodesUnavailable(group_unavailable(from)));
             }
         }
 
         // Two migrations that start at once would get the same table version, and one would be
         // lost. A compare-and-set in the default group selects one.
         if !self.default_group().propose_table(&routes, &next).await {
-            return Err(MigrationStartError::Missing(group_unavailable(self.default_group())));
+            return Err(MigrationStartError::NodesUnavailable(group_unavailable(
+                self.default_group(),
+            )));
         }
 
         info!(
@@ -136,7 +138,7 @@ impl NodeGroupRouter {
         self.advance_migration(routes, Duration::ZERO, true).await;
         let next = self.routes();
         if next == *routes {
-            Err(MigrationStartError::Missing(group_unavailable(source)))
+            Err(MigrationStartError::NodesUnavailable(group_unavailable(source)))
         } else {
             Ok(next)
         }
@@ -172,19 +174,19 @@ impl NodeGroupRouter {
             _ => {
                 routes
                     .start(prefix, to, MigrationPhase::Forced)
-                    .map_err(MigrationStartError::Not)?;
+                    .map_err(MigrationStartError::Refused)?;
             }
         }
 
         if target.nodes_with_table(&routes) < target.quorum().listed() {
-            return Err(MigrationStartError::Missing(group_unavailable(target)));
+            return Err(MigrationStartError::NodesUnavailable(group_unavailable(target)));
         }
 
         let next = Arc::new(routes.force(prefix, lost, &target.name));
         let arbiter =
             if *lost == self.default_group().name { target } else { self.default_group() };
         if !arbiter.propose_table(&routes, &next).await {
-            return Err(MigrationStartError::Missing(group_unavailable(arbiter)));
+            return Err(MigrationStartError::NodesUnavailable(group_unavailable(arbiter)));
         }
 
         warn!(
@@ -238,7 +240,7 @@ impl NodeGroupRouter {
 
 impl NodeGroup {
     pub(super) fn membership(&self) -> Option<&SharedMembershipState> {
-        self.shards[0].membership.as_deref()
+        self.workers[0].membership.as_deref()
     }
 
     /// Returns the number of nodes in this group that store `routes`.

@@ -35,7 +35,7 @@ impl NodeGroup {
     /// Returns those nodes, which are none if the quorum has needed no resumption.
     #[doc(hidden)]
     pub async fn end_quarantine(&self) -> Result<Vec<NodeIndex>, QuarantineEndError> {
-        let Some(state) = &self.shards[0].membership else { return Ok(Vec::new()) };
+        let Some(state) = &self.workers[0].membership else { return Ok(Vec::new()) };
         // An idle proxy may not have noticed a loss that has just happened.
         self.first().probe_records().await;
 
@@ -48,7 +48,7 @@ impl NodeGroup {
         // Every thread must know the plan, because each reports the resumption to its sessions.
         let env = self.first().env();
         let deadline = env.now() + RESUMPTION_TIMEOUT;
-        for state in self.shards.iter().filter_map(|shard| shard.membership.as_ref()) {
+        for state in self.workers.iter().filter_map(|shard| shard.membership.as_ref()) {
             state.update(|view| view.end_quarantine(&plan, state.since_epoch(deadline)));
         }
 

@@ -36,7 +36,7 @@ impl NodeGroupRouter {
         }
 
         if is_allowed != was_allowed {
-            for shard in &self.default_group().shards {
+            for shard in &self.default_group().workers {
                 if let Some(membership) = &shard.membership {
                     membership.on_other_groups(is_allowed);
                 }

@@ -35,9 +35,9 @@ impl NodeScan {
             return None;
         }
 
-        let names = KnownIncarnations::new(self.incarnations.iter().copied())
+        let incarnations = KnownIncarnations::new(self.incarnations.iter().copied())
             .for_lists([Some(quorum), None]);
-        Some(MembershipProof { names, block_end: 0 })
+        Some(MembershipProof { incarnations, block_end: 0 })
     }
 
     /// Parses `node,process,cursor`, followed by the incarnation ID of each node.
@@ -116,14 +116,14 @@ impl ListingProgress {
         self.discard(node);
 
         let Some(vote) = vote else { return false };
-        if !vote.names.is_for(quorum) {
+        if !vote.incarnations.is_for(quorum) {
             return false;
         }
-        if earlier.is_some_and(|earlier| earlier != (process, vote.names.get(node))) {
+        if earlier.is_some_and(|earlier| earlier != (process, vote.incarnations.get(node))) {
             return false;
         }
 
-        let incarnations = (0..quorum.nodes()).map(|node| vote.names.get(node)).collect();
+        let incarnations = (0..quorum.nodes()).map(|node| vote.incarnations.get(node)).collect();
         self.0.push(NodeScan { node, process, cursor: next, incarnations });
         true
     }
@@ -202,7 +202,7 @@ mod tests {
     }
 
     fn vote(incarnations: [u32; 3]) -> Option<MembershipProof> {
-        Some(MembershipProof { names: KnownIncarnations::new(incarnations), block_end: 0 })
+        Some(MembershipProof { incarnations: KnownIncarnations::new(incarnations), block_end: 0 })
     }
 
     #[test]

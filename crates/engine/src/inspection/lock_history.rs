@@ -50,7 +50,7 @@ pub struct LockActivity {
     /// The time of the event.
     pub at: CompactInstant,
     /// The holder or caller that the event is about.
-    pub who: LockEventSubject,
+    pub subject: LockEventSubject,
     /// The fencing token, for a grant that has one.
     pub token: Option<Token>,
     /// How long the caller waited for the lock or held it, depending on the type of the event.
@@ -138,7 +138,7 @@ impl RecentLockEvents {
     #[doc(hidden)]
     pub fn describe_last(&mut self, lease: &LockValue, detail: Arc<str>) {
         let who = LockEventSubject::Lease(lease.clone());
-        if let Some(event) = self.events.iter_mut().rev().find(|event| event.who == who) {
+        if let Some(event) = self.events.iter_mut().rev().find(|event| event.subject == who) {
             event.detail = Some(detail);
         }
     }
@@ -159,7 +159,7 @@ impl RecentLockEvents {
         };
 
         let mut newest_first = self.events.iter().rev();
-        newest_first.any(|known| implied_by.contains(&known.kind) && known.who == event.who)
+        newest_first.any(|known| implied_by.contains(&known.kind) && known.subject == event.subject)
     }
 
     /// Returns the events in the order in which they were recorded.
@@ -186,12 +186,20 @@ mod tests {
     use super::*;
 
     fn event(kind: LockActivityKind, second: u64, lease: u128) -> LockActivity {
-        let who = match kind {
+        let subject = match kind {
             LockActivityKind::Refused => LockEventSubject::Caller(OwnerLabel::new("ann").unwrap()),
             _ => LockEventSubject::Lease(LockValue::new(lease, None, None)),
         };
         let at = CompactInstant::at(Duration::from_secs(second));
-        LockActivity { kind, at, who, token: None, lasted: Duration::ZERO, detail: None, count: 1 }
+        LockActivity {
+            kind,
+            at,
+            subject,
+            token: None,
+            lasted: Duration::ZERO,
+            detail: None,
+            count: 1,
+        }
     }
 
     fn past(events: &[(LockActivityKind, u128)]) -> RecentLockEvents {

@@ -40,14 +40,14 @@ pub struct LockPageQuery {
 struct NodeLockCopy {
     value: Arc<[u8]>,
     ends_ms: Option<u64>,
-    sharers: u32,
+    shared_holders: u32,
 }
 
 impl NodeLockCopy {
     /// Returns whether two nodes' copies of a lock match: both are the same lease, or both are
     /// shared locks.
     fn is_same_lock(&self, other: &Self) -> bool {
-        (self.sharers > 0 && other.sharers > 0)
+        (self.shared_holders > 0 && other.shared_holders > 0)
             || LockValue::is_same_lease(&self.value, &other.value)
     }
 
@@ -57,7 +57,7 @@ impl NodeLockCopy {
     /// scan returns only one of those holders. The other entry might belong to another of them,
     /// whose downgrade to shared mode has reached only some nodes.
     fn may_be_same_lock(&self, other: &Self) -> bool {
-        self.sharers.max(other.sharers) > 1 || self.is_same_lock(other)
+        self.shared_holders.max(other.shared_holders) > 1 || self.is_same_lock(other)
     }
 }
 
@@ -100,7 +100,7 @@ impl NodeLockPage {
     pub fn is_candidate(&self, name: &str, stored: &StoredLock) -> bool {
         let Some(value) = &stored.value else { return false };
         // A scan returns only one holder of a shared lock, and another one may match.
-        let may_match = stored.sharers > 1 || self.accepts_holder(value);
+        let may_match = stored.shared_holders > 1 || self.accepts_holder(value);
         may_match && self.is_in_range(name) && LockName::new(name).is_ok()
     }
 
@@ -134,7 +134,7 @@ impl NodeLockPage {
     ///
     /// `asked_ms` is when the key was read, in milliseconds after the listing began.
     pub fn put(&mut self, name: &str, stored: StoredLock, asked_ms: u64) {
-        let StoredLock { value, left_ms, sharers } = stored;
+        let StoredLock { value, left_ms, shared_holders } = stored;
         let Some(value) = value else { return };
         if !self.is_in_range(name) || !self.accepts_holder(&value) {
             return;
@@ -142,12 +142,12 @@ impl NodeLockPage {
         let Ok(name) = LockName::new(name) else { return };
 
         // The guard in a set of shared holders must not replace a holder from the same set.
-        if sharers > 1 && is_guard(&value) && self.found.contains_key(&name) {
+        if shared_holders > 1 && is_guard(&value) && self.found.contains_key(&name) {
             return;
         }
 
         let ends_ms = left_ms.map(|ms| ms.saturating_add(asked_ms));
-        self.found.insert(name, NodeLockCopy { value, ends_ms, sharers });
+        self.found.insert(name, NodeLockCopy { value, ends_ms, shared_holders });
         if self.found.len() > self.max_len {
             self.found.pop_last();
             self.is_truncated = true;
@@ -197,7 +197,7 @@ pub struct LockListingEntry {
     /// The number of nodes that are known to store the lock.
     pub nodes: usize,
     /// The highest number of shared holders that any node reported. 0 for an exclusive lock.
-    pub sharers: u32,
+    pub shared_holders: u32,
 }
 
 /// One page of a lock listing, sorted by name.
@@ -263,7 +263,8 @@ fn resolve_lock(
         .filter(|copy| count_possible_copies(copy, found, pages) + unscanned >= quorum.min_copies())
         .max_by_key(|copy| (!is_guard(&copy.value), copies_of(copy, found).count()))?;
 
-    let sharers = copies_of(lease, found).map(|copy| copy.sharers).max().unwrap_or_default();
+    let shared_holders =
+        copies_of(lease, found).map(|copy| copy.shared_holders).max().unwrap_or_default();
     let ends: Vec<u64> =
         copies_of(lease, found).map(|copy| copy.ends_ms.unwrap_or(u64::MAX)).collect();
     let nodes = ends.len();
@@ -275,7 +276,7 @@ fn resolve_lock(
         value: lease.value.clone(),
         ends_ms,
         nodes,
-        sharers,
+        shared_holders,
     })
 }
 
@@ -328,7 +329,7 @@ mod tests {
     }
 
     fn stored(value: u8, left_ms: Option<u64>) -> StoredLock {
-        StoredLock { value: Some([value].as_slice().into()), left_ms, sharers: 0 }
+        StoredLock { value: Some([value].as_slice().into()), left_ms, shared_holders: 0 }
     }
 
     /// A node's locks: the value and remaining time for each name.
@@ -507,10 +508,10 @@ mod tests {
 
     #[test]
     fn a_filter_finds_any_holder_of_a_shared_lock() {
-        let holder = |value: &str, sharers| StoredLock {
+        let holder = |value: &str, shared_holders| StoredLock {
             value: Some(value.as_bytes().into()),
             left_ms: Some(9),
-            sharers,
+            shared_holders,
         };
         let lease = |owner| LockValue::new(7, None, OwnerLabel::new(owner).unwrap().as_ref());
         let (wanted, other) = (lease("app@web-1:1"), lease("app@web-2:2"));
@@ -543,7 +544,7 @@ mod tests {
                     StoredLock {
                         value: value.map(|text| text.as_bytes().into()),
                         left_ms: Some(9),
-                        sharers: 0,
+                        shared_holders: 0,
                     },
                     0,
                 );

@@ -70,7 +70,7 @@ impl ScannedLock {
             value: value.clone(),
             ends_ms: self.stored.left_ms.map(|ms| ms.saturating_add(asked_ms)),
             nodes: 1,
-            sharers: self.stored.sharers,
+            shared_holders: self.stored.shared_holders,
         }
     }
 }
@@ -218,7 +218,7 @@ mod tests {
         let stored = StoredLock {
             value: Some(value.as_str().as_bytes().into()),
             left_ms: Some(100),
-            sharers: 0,
+            shared_holders: 0,
         };
         ScannedLock { name: LockName::new(name).unwrap(), stored, since_ms }
     }

@@ -109,7 +109,7 @@ mod tests {
         let stored = StoredLock {
             value: Some(value.as_str().as_bytes().into()),
             left_ms: Some(100),
-            sharers: 0,
+            shared_holders: 0,
         };
         ScannedLock { name: LockName::new(name).unwrap(), stored, since_ms: None }
     }

@@ -79,8 +79,8 @@ impl Bootstrap {
     }
 
     /// Returns whether `joining` is the node's initial recovery in a verified new cluster.
-    pub(super) fn covers(&self, node: NodeIndex, joining: &RecordedRecovery) -> bool {
-        matches!(&self.state, BootstrapState::Confirmed(ids) if ids[node] == joining.mark)
+    pub(super) fn covers(&self, node: NodeIndex, recovery: &RecordedRecovery) -> bool {
+        matches!(&self.state, BootstrapState::Confirmed(ids) if ids[node] == recovery.recovery_id)
     }
 
     /// Returns whether `id` is the node's first incarnation in a verified new cluster.
@@ -92,9 +92,9 @@ impl Bootstrap {
 
 /// Returns the ID of the recovery in `record`, if it began because the node was empty.
 fn initial_recovery_id(record: &MembershipRecord) -> Option<Arc<str>> {
-    let joining = record.joining.as_ref()?;
-    match joining.because {
-        RecoveryReason::Missing => Some(joining.mark.clone()),
+    let recovery = record.recovery.as_ref()?;
+    match recovery.reason {
+        RecoveryReason::Missing => Some(recovery.recovery_id.clone()),
         RecoveryReason::Restarted | RecoveryReason::Clock => None,
     }
 }

@@ -53,7 +53,7 @@ fn micros(at: Duration) -> i128 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockCheckResult {
     /// The clock has advanced normally, within the allowed drift.
-    Runs,
+    Steady,
     /// The clock has stepped since the previous sample.
     Stepped {
         /// The approximate size of the step in microseconds. Positive if the clock stepped forward.
@@ -93,7 +93,7 @@ impl ClockStepDetector {
         let fresh = ClockOffsetBounds { low_us, high_us, at: sample.received };
         let Some(known) = self.bounds else {
             self.restart(fresh);
-            return ClockCheckResult::Runs;
+            return ClockCheckResult::Steady;
         };
 
         let max_drift_us = self.drift_us(sample.received.saturating_sub(known.at));
@@ -122,7 +122,7 @@ impl ClockStepDetector {
         self.bounds = Some(if both.low_us <= both.high_us { both } else { expected });
         self.update_rate(fresh);
 
-        ClockCheckResult::Runs
+        ClockCheckResult::Steady
     }
 
     fn restart(&mut self, fresh: ClockOffsetBounds) {
@@ -180,10 +180,10 @@ mod tests {
     #[test]
     fn a_step_is_reported_once_with_its_size() {
         let mut guard = ClockStepDetector::new(DriftFactor::DEFAULT);
-        assert_eq!(guard.add_sample(sample(0, 400, EPOCH_US + 200)), ClockCheckResult::Runs);
+        assert_eq!(guard.add_sample(sample(0, 400, EPOCH_US + 200)), ClockCheckResult::Steady);
         assert_eq!(
             guard.add_sample(sample(1_000_000, 400, EPOCH_US + 1_000_200)),
-            ClockCheckResult::Runs
+            ClockCheckResult::Steady
         );
         let ClockCheckResult::Stepped { by_us } =
             guard.add_sample(sample(2_000_000, 400, EPOCH_US + 42_000_200))
@@ -193,7 +193,7 @@ mod tests {
         assert!((by_us - 40_000_000).abs() < 3_000, "{by_us}");
         assert_eq!(
             guard.add_sample(sample(3_000_000, 400, EPOCH_US + 43_000_200)),
-            ClockCheckResult::Runs
+            ClockCheckResult::Steady
         );
         let ClockCheckResult::Stepped { by_us } =
             guard.add_sample(sample(4_000_000, 400, EPOCH_US + 4_000_200))
@@ -208,7 +208,8 @@ mod tests {
         let mut guard = ClockStepDetector::new(DriftFactor::DEFAULT);
         // The clock runs 10 % fast: it gains 0.1 ms per sample.
         let stepped = (0..1_000_u64).find(|n| {
-            guard.add_sample(sample(n * 1_000, 300, EPOCH_US + n * 1_100)) != ClockCheckResult::Runs
+            guard.add_sample(sample(n * 1_000, 300, EPOCH_US + n * 1_100))
+                != ClockCheckResult::Steady
         });
         assert!(stepped.is_some_and(|n| n < 140), "{stepped:?}");
     }
@@ -219,7 +220,7 @@ mod tests {
         for n in 0..100_u64 {
             assert_eq!(
                 guard.add_sample(sample(n * 1_000_000, 400, EPOCH_US + n * 1_001_000)),
-                ClockCheckResult::Runs
+                ClockCheckResult::Steady
             );
         }
         assert!((guard.rate().unwrap() - 0.001).abs() < 0.000_1, "{:?}", guard.rate());
@@ -244,7 +245,7 @@ mod tests {
             for (pause, there, back) in calls {
                 now_us += pause;
                 let reading = guard.add_sample(sample(now_us, there + back, shows(now_us + there, 0)));
-                prop_assert_eq!(reading, ClockCheckResult::Runs);
+                prop_assert_eq!(reading, ClockCheckResult::Steady);
                 now_us += there + back;
             }
             let step_us = if back { -step_us } else { step_us };

@@ -118,7 +118,7 @@ pub struct MembershipRecord {
     /// The Redis `run_id` of the server process that this record is valid for.
     pub run_id: Arc<str>,
     /// The recovery in progress, during which the node cannot vote. `None` if it is not recovering.
-    pub joining: Option<RecordedRecovery>,
+    pub recovery: Option<RecordedRecovery>,
     /// The longest TTL that the cluster might have granted, in milliseconds.
     pub max_ttl_ms: u64,
     /// The cluster's source of fencing tokens.
@@ -134,13 +134,13 @@ pub struct MembershipRecord {
     pub id: IncarnationId,
     /// The latest known incarnation ID of each node, in the order of `nodes`. A node's ID changes
     /// whenever it might have lost data.
-    pub seats: Vec<IncarnationId>,
+    pub incarnations: Vec<IncarnationId>,
     /// The node's Redis replication ID (`master_replid`) when it was last recorded. Empty if
     /// unknown.
     pub replid: Arc<str>,
     /// The previous node list. Empty if there was none, or if the node has recovered since the
     /// change.
-    pub before: Vec<Arc<str>>,
+    pub previous_nodes: Vec<Arc<str>>,
     /// The name of the node's group. Empty for the default group.
     pub group: Arc<str>,
     /// The routing table, which maps lock-name prefixes to groups.
@@ -156,9 +156,9 @@ pub struct RecordedRecovery {
     /// unchanged.
     ///
     /// It is the node's new incarnation ID, or a random string after a clock step.
-    pub mark: Arc<str>,
+    pub recovery_id: Arc<str>,
     /// The reason for the recovery.
-    pub because: RecoveryReason,
+    pub reason: RecoveryReason,
     /// The time at which the node starts waiting for its lost leases to expire.
     ///
     /// It is in Unix milliseconds on the node's clock. The wait starts later than the recovery if
@@ -176,13 +176,13 @@ pub struct RecordedRecovery {
 
 impl RecordedRecovery {
     fn parse(fields: Fields<'_>) -> Option<Self> {
-        let reason = fields.get("because")?;
-        let (because, _) = RecoveryReason::ALL.into_iter().find(|(_, name)| *name == reason)?;
+        let stored = fields.get("because")?;
+        let (reason, _) = RecoveryReason::ALL.into_iter().find(|(_, name)| *name == stored)?;
         let since_ms = fields.number("since_ms")?;
 
         Some(Self {
-            mark: fields.get("joining")?.into(),
-            because,
+            recovery_id: fields.get("joining")?.into(),
+            reason,
             since_ms,
             seen_ms: fields.number("seen_ms").unwrap_or(since_ms),
             ahead_ms: fields.number("ahead_ms"),
@@ -210,7 +210,6 @@ impl<'a> Fields<'a> {
 pub const EVICTED: &str = "evicted";
 
 /// The `run_id` that stands for every server whose `INFO` does not identify its process.
-#[doc(hidden)]
 pub const ANONYMOUS: &str = "anonymous";
 
 /// The marker that replaces `run_id` in the membership record of a spare node.
@@ -243,12 +242,13 @@ impl fmt::Display for MembershipRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{FORMAT_TAG} run_id={}", self.run_id)?;
 
-        if let Some(RecordedRecovery { mark, because, since_ms, seen_ms, ahead_ms }) = &self.joining
+        if let Some(RecordedRecovery { recovery_id, reason, since_ms, seen_ms, ahead_ms }) =
+            &self.recovery
         {
             write!(
                 f,
-                " joining={mark} because={} since_ms={since_ms} seen_ms={seen_ms}",
-                because.as_str()
+                " joining={recovery_id} because={} since_ms={since_ms} seen_ms={seen_ms}",
+                reason.as_str()
             )?;
             if let Some(ms) = ahead_ms {
                 write!(f, " ahead_ms={ms}")?;
@@ -262,13 +262,13 @@ impl fmt::Display for MembershipRecord {
             self.counter.as_str(),
             self.listed_ms
         )?;
-        write!(f, " id={} seats={}", self.id, list(&self.seats))?;
+        write!(f, " id={} seats={}", self.id, list(&self.incarnations))?;
 
         if !self.replid.is_empty() {
             write!(f, " replid={}", self.replid)?;
         }
-        if !self.before.is_empty() {
-            write!(f, " before={}", list(&self.before).replace(' ', "%20"))?;
+        if !self.previous_nodes.is_empty() {
+            write!(f, " before={}", list(&self.previous_nodes).replace(' ', "%20"))?;
         }
         if !self.group.is_empty() {
             write!(f, " group={}", self.group)?;
@@ -293,7 +293,7 @@ impl MembershipRecord {
         let fields = Fields(fields);
 
         let is_recovering = fields.get("joining").is_some() || fields.get("because").is_some();
-        let joining = if is_recovering { Some(RecordedRecovery::parse(fields)?) } else { None };
+        let recovery = if is_recovering { Some(RecordedRecovery::parse(fields)?) } else { None };
 
         // With the zero ID, nodes whose records have no IDs agree with each other.
         let nodes: Vec<Arc<str>> = nodes.split(',').map(Arc::from).collect();
@@ -309,7 +309,7 @@ impl MembershipRecord {
             return None;
         }
 
-        let before = match fields.get("before") {
+        let previous_nodes = match fields.get("before") {
             Some(list) => list.split(',').map(|name| name.replace("%20", " ").into()).collect(),
             None => Vec::new(),
         };
@@ -320,14 +320,14 @@ impl MembershipRecord {
 
         Some(Self {
             run_id: fields.get("run_id")?.into(),
-            joining,
+            recovery,
             max_ttl_ms: fields.number("max_ttl_ms")?,
             counter: FencingCounterKind::parse(fields.get("counter")?)?,
             listed_ms: fields.number("listed_ms")?,
             id,
-            seats: incarnations,
+            incarnations: incarnations,
             replid: fields.get("replid").unwrap_or_default().into(),
-            before,
+            previous_nodes,
             group: fields.get("group").unwrap_or_default().into(),
             routes: routes.into(),
             nodes,
@@ -340,13 +340,13 @@ impl MembershipRecord {
     /// A node gets a new ID whenever it might have lost data.
     pub fn incarnation_of(&self, node: &str) -> Option<IncarnationId> {
         let at = self.nodes.iter().position(|name| **name == *node)?;
-        self.seats.get(at).copied()
+        self.incarnations.get(at).copied()
     }
 
     /// Records `id` for the node with this address, unless a later ID is already recorded.
     pub fn update_incarnation(&mut self, node: &str, id: IncarnationId) {
         if let Some(at) = self.nodes.iter().position(|name| **name == *node) {
-            self.seats[at] = self.seats[at].max(id);
+            self.incarnations[at] = self.incarnations[at].max(id);
         }
     }
 }
@@ -362,15 +362,18 @@ mod tests {
     #[test]
     fn a_format_1_record_parses_with_zero_ids() {
         let old = MembershipRecord::parse(OLD).unwrap();
-        assert_eq!((old.id, &*old.seats), (IncarnationId::NONE, &[IncarnationId::NONE; 2][..]));
         assert_eq!(
-            (old.joining.is_none(), old.max_ttl_ms, &*old.nodes[1]),
+            (old.id, &*old.incarnations),
+            (IncarnationId::NONE, &[IncarnationId::NONE; 2][..])
+        );
+        assert_eq!(
+            (old.recovery.is_none(), old.max_ttl_ms, &*old.nodes[1]),
             (true, 300_000, "/run/my redis.sock")
         );
-        let joining =
+        let recovery =
             OLD.replace("run_id=abc", "run_id=abc joining=0f because=restarted since_ms=7");
-        let joining = MembershipRecord::parse(&joining).unwrap().joining.unwrap();
-        assert_eq!((joining.since_ms, joining.seen_ms, joining.ahead_ms), (7, 7, None));
+        let recovery = MembershipRecord::parse(&recovery).unwrap().recovery.unwrap();
+        assert_eq!((recovery.since_ms, recovery.seen_ms, recovery.ahead_ms), (7, 7, None));
     }
 
     #[test]
@@ -413,19 +416,19 @@ mod tests {
     proptest! {
         #[test]
         fn records_round_trip(
-            ids in prop::collection::vec((0_u64..1 << 53, any::<u32>()), 3), mark in "[0-9a-f]{1,16}", joins: bool,
+            ids in prop::collection::vec((0_u64..1 << 53, any::<u32>()), 3), recovery_id in "[0-9a-f]{1,16}", joins: bool,
             ahead_ms in prop::option::of(any::<u32>()), numbers: [u32; 4], replid in "[0-9a-f]{0,8}", listed_before: bool,
             group in "[a-z]{0,3}", prefixes in prop::collection::vec("\\PC{1,5}", 0..3),
         ) {
-            let seats: Vec<IncarnationId> = ids.iter().map(|(micros, random)| IncarnationId { micros: *micros + 1, random: *random }).collect();
+            let incarnations: Vec<IncarnationId> = ids.iter().map(|(micros, random)| IncarnationId { micros: *micros + 1, random: *random }).collect();
             let [since_ms, seen_ms, max_ttl_ms, listed_ms] = numbers.map(u64::from);
-            let joining =
-                RecordedRecovery { mark: mark.into(), because: RecoveryReason::Clock, since_ms, seen_ms, ahead_ms: ahead_ms.map(u64::from) };
+            let recovery =
+                RecordedRecovery { recovery_id: recovery_id.into(), reason: RecoveryReason::Clock, since_ms, seen_ms, ahead_ms: ahead_ms.map(u64::from) };
             let nodes: Vec<Arc<str>> = ["r1:6379", "/run/my redis.sock", "c"].map(Arc::from).into();
-            let before = if listed_before { nodes[..2].to_vec() } else { Vec::new() };
+            let previous_nodes = if listed_before { nodes[..2].to_vec() } else { Vec::new() };
             let record = MembershipRecord {
-                run_id: "r".into(), joining: joins.then_some(joining), max_ttl_ms, counter: FencingCounterKind::Quorum, listed_ms,
-                id: seats[0], seats, replid: replid.into(), before, group: group.as_str().into(), nodes,
+                run_id: "r".into(), recovery: joins.then_some(joining), max_ttl_ms, counter: FencingCounterKind::Quorum, listed_ms,
+                id: incarnations[0], incarnations, replid: replid.into(), previous_nodes, group: group.as_str().into(), nodes,
                 routes: RoutingTable::initial(prefixes.iter().map(|prefix| (prefix.as_str().into(), "eu".into()))).into(),
             };
             prop_assert_eq!(MembershipRecord::parse(&record.to_string()), Some(record));

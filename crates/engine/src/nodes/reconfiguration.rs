@@ -22,12 +22,12 @@ pub enum NodeListMatch {
     /// This proxy still uses the cluster's previous node list.
     ///
     /// That list stays valid for one `max_ttl` after a change.
-    Before,
+    Previous,
     /// This proxy's node list may replace the stored one. The two lists differ by one node, and
     /// enough time has passed since the previous change.
-    Follows,
+    Next,
     /// The lists are incompatible. Contains a message for the operator.
-    Not(String),
+    Incompatible(String),
 }
 
 /// Returns the nodes that are in only one of the two lists.
@@ -57,26 +57,26 @@ pub fn match_node_list(
     if is_same(ours, &record.nodes) {
         return NodeListMatch::Same;
     }
-    if is_same(ours, &record.before) && age_ms < longest_ms {
-        return NodeListMatch::Before;
+    if is_same(ours, &record.previous_nodes) && age_ms < longest_ms {
+        return NodeListMatch::Previous;
     }
 
     // Quorums must overlap for any two lists under which leases might still be valid.
     let differ = difference(ours, &record.nodes);
     let min_interval_ms = longest_ms.saturating_mul(2);
     match differ[..] {
-        [one] if was_ours => NodeListMatch::Not(format!(
+        [one] if was_ours => NodeListMatch::Incompatible(format!(
             "the node's stored node list has changed, and now differs in {one} from the \
              list that this proxy uses; compare the proxies' lists with `redlockd nodes`"
         )),
-        [_] if age_ms >= min_interval_ms => NodeListMatch::Follows,
-        [one] => NodeListMatch::Not(format!(
+        [_] if age_ms >= min_interval_ms => NodeListMatch::Next,
+        [one] => NodeListMatch::Incompatible(format!(
             "the node's stored node list changed {} ago and differs in {one} from the \
              list that this proxy uses; node list changes must be at least {} apart",
             format_duration(Duration::from_millis(age_ms)),
             format_duration(Duration::from_millis(min_interval_ms))
         )),
-        _ => NodeListMatch::Not(format!(
+        _ => NodeListMatch::Incompatible(format!(
             "the node's stored node list is {}, which differs in {} from the list that this \
              proxy uses. If the node belongs to no other cluster, delete its key redlockd:member",
             record.nodes.join(", "),
@@ -136,7 +136,7 @@ mod tests {
     fn record(before: &str, nodes: &str) -> MembershipRecord {
         let text = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=x";
         MembershipRecord {
-            before: names(before),
+            previous_nodes: names(before),
             nodes: names(nodes),
             ..MembershipRecord::parse(text).unwrap()
         }
@@ -151,13 +151,13 @@ mod tests {
         assert_eq!(fits("ecdba", &five, 0), NodeListMatch::Same);
         assert_eq!(
             (fits("abcd", &five, 20_000), fits("abcdef", &five, 20_000)),
-            (NodeListMatch::Follows, NodeListMatch::Follows)
+            (NodeListMatch::Next, NodeListMatch::Next)
         );
         assert!(
-            matches!(fits("abcd", &five, 19_999), NodeListMatch::Not(why) if why.contains("differs in e"))
+            matches!(fits("abcd", &five, 19_999), NodeListMatch::Incompatible(why) if why.contains("differs in e"))
         );
         assert!(
-            matches!(fits("abc", &five, u64::MAX), NodeListMatch::Not(why) if why.contains("d, e")),
+            matches!(fits("abc", &five, u64::MAX), NodeListMatch::Incompatible(why) if why.contains("d, e")),
             "a change of two nodes is never allowed"
         );
     }
@@ -167,18 +167,18 @@ mod tests {
         let changed = record("abcde", "abcd");
         let old =
             |age_ms, was_ours| match_node_list(&names("abcde"), &changed, age_ms, 10_000, was_ours);
-        assert_eq!(old(9_999, true), NodeListMatch::Before);
+        assert_eq!(old(9_999, true), NodeListMatch::Previous);
         assert!(
-            matches!(old(10_000, true), NodeListMatch::Not(_))
-                && matches!(old(20_000, true), NodeListMatch::Not(_))
+            matches!(old(10_000, true), NodeListMatch::Incompatible(_))
+                && matches!(old(20_000, true), NodeListMatch::Incompatible(_))
         );
         assert!(
-            matches!(old(u64::MAX, true), NodeListMatch::Not(why) if !why.contains("ago")),
+            matches!(old(u64::MAX, true), NodeListMatch::Incompatible(why) if !why.contains("ago")),
             "a list that has never changed has no age"
         );
         assert_eq!(
             old(20_000, false),
-            NodeListMatch::Follows,
+            NodeListMatch::Next,
             "a newly configured proxy may change the list back"
         );
     }
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn a_corrupt_max_ttl_does_not_shorten_the_interval_between_changes() {
         let result = match_node_list(&names("abcd"), &record("", "abcde"), 20_000, 1 << 63, false);
-        assert!(matches!(result, NodeListMatch::Not(_)), "{result:?}");
+        assert!(matches!(result, NodeListMatch::Incompatible(_)), "{result:?}");
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub struct MembershipProof {
     ///
     /// A node's incarnation ID changes whenever it might have lost data. Two votes count together
     /// only if the voters agree on each other's IDs.
-    pub names: KnownIncarnations,
+    pub incarnations: KnownIncarnations,
     /// The highest fencing token that the node knows to be reserved.
     ///
     /// This is the end of the latest token block that the node has stored.
@@ -72,9 +72,9 @@ impl<T: Clone> VoteTally<T> {
     /// tally's quorum. Otherwise it is kept only for diagnostics.
     pub fn record(&mut self, node: NodeIndex, reply: T, vote: Option<MembershipProof>) {
         self.nodes[node] = match &vote {
-            Some(MembershipProof { names, .. }) if names.is_for(self.quorum) => {
-                self.views_differ |= self.first_view.get_or_insert(*names) != names;
-                (reply, VoterEligibility::Voter(*names))
+            Some(MembershipProof { incarnations, .. }) if incarnations.is_for(self.quorum) => {
+                self.views_differ |= self.first_view.get_or_insert(*incarnations) != incarnations;
+                (reply, VoterEligibility::Voter(*incarnations))
             }
             _ => (reply, VoterEligibility::Missing),
         };
@@ -123,7 +123,7 @@ impl<T: Clone> VoteTally<T> {
     /// newer reply of that node.
     pub fn is_same_incarnation(&self, node: NodeIndex, vote: &MembershipProof) -> bool {
         let VoterEligibility::Voter(earlier) = self.proof(node) else { return false };
-        earlier.get(node) == vote.names.get(node)
+        earlier.get(node) == vote.incarnations.get(node)
     }
 
     /// Returns all replies in node order, including those that do not count.
@@ -164,7 +164,7 @@ impl ScanEligibility {
         let vote = match self.0 {
             None => vote,
             Some(Some(earlier)) => {
-                vote.filter(|vote| vote.names.get(node) == earlier.names.get(node))
+                vote.filter(|vote| vote.incarnations.get(node) == earlier.incarnations.get(node))
             }
             // One reply without a vote disqualifies the rest of the scan.
             Some(None) => None,
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     fn vote(incarnations: [u32; 3]) -> Option<MembershipProof> {
-        Some(MembershipProof { names: KnownIncarnations::new(incarnations), block_end: 0 })
+        Some(MembershipProof { incarnations: KnownIncarnations::new(incarnations), block_end: 0 })
     }
 
     #[test]

@@ -49,7 +49,7 @@ mod tests {
     /// Applies `rule` to a value that expires with the longest lease, after it, and never.
     fn by_expiry(rule: fn(&StoredLock, Duration) -> bool, value: Option<&[u8]>) -> [bool; 3] {
         [Some(1_000), Some(1_001), None].map(|left_ms| {
-            let stored = StoredLock { value: value.map(Into::into), left_ms, sharers: 0 };
+            let stored = StoredLock { value: value.map(Into::into), left_ms, shared_holders: 0 };
             rule(&stored, Duration::from_secs(1))
         })
     }

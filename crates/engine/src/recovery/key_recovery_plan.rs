@@ -110,7 +110,7 @@ impl ObservedLockValue {
             left_ms,
             value: text.map(Arc::from),
             foreign,
-            is_shared: stored.sharers > 0,
+            is_shared: stored.shared_holders > 0,
             identity: lease.as_ref().map(LockValue::identity),
             is_in_doubt: false,
             outlasts_leases: Duration::from_millis(left_ms) > longest_lease,
@@ -324,11 +324,16 @@ mod tests {
                     'z' => "z".repeat(MAX_VALUE_BYTES + 1),
                     _ => letter.to_ascii_lowercase().to_string().repeat(32),
                 };
-                let (left_ms, sharers) = (Some(10 + source as u64), letter.is_uppercase().into());
+                let (left_ms, shared_holders) =
+                    (Some(10 + source as u64), letter.is_uppercase().into());
                 key.add(
                     ObservedLockValue::from_source(
                         source,
-                        &StoredLock { value: Some(value.as_bytes().into()), left_ms, sharers },
+                        &StoredLock {
+                            value: Some(value.as_bytes().into()),
+                            left_ms,
+                            shared_holders,
+                        },
                         0,
                         Duration::MAX,
                     )
@@ -426,7 +431,7 @@ mod tests {
                 &StoredLock {
                     value: value.map(|text| text.as_bytes().into()),
                     left_ms,
-                    sharers: 0,
+                    shared_holders: 0,
                 },
                 9,
                 Duration::MAX,

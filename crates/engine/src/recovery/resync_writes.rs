@@ -210,7 +210,7 @@ impl ResyncState {
     /// later deleted, unless the healthy nodes store it too.
     pub fn record_existing(&mut self, key: Arc<str>, stored: &StoredLock) {
         let Some(text) = complete_text(stored) else { return };
-        if stored.sharers > 0 {
+        if stored.shared_holders > 0 {
             self.shared.entry(key).or_default().insert(text.into(), false);
         } else {
             self.exclusive.insert(key, RecoveredValue { text: text.into(), is_synced: false });
@@ -392,7 +392,7 @@ mod tests {
         StoredLock {
             value: Some(lease(value).as_bytes().into()),
             left_ms: Some(left_ms),
-            sharers: 0,
+            shared_holders: 0,
         }
     }
 
@@ -508,7 +508,12 @@ mod tests {
         let sharing = |by: &[(usize, &str)], exclusive: &[(usize, &str)]| {
             let mut held = SourceNodeLocks::new(4, Quorum::of(5).unwrap(), HashSeed::default());
             for (node, value) in by {
-                held.add(*node, "a".into(), &StoredLock { sharers: 2, ..stored(value, 50) }, 9_000);
+                held.add(
+                    *node,
+                    "a".into(),
+                    &StoredLock { shared_holders: 2, ..stored(value, 50) },
+                    9_000,
+                );
             }
             exclusive
                 .iter()
@@ -528,8 +533,10 @@ mod tests {
         };
         let (share, one) = (|text: &str| ResyncOp::Share(lease(text), 51), [(0, "1"), (1, "1")]);
         let mut recovering = ResyncState::new(HashSeed::default());
-        recovering
-            .record_existing("a".into(), &StoredLock { sharers: 1, ..stored("left behind", 50) });
+        recovering.record_existing(
+            "a".into(),
+            &StoredLock { shared_holders: 1, ..stored("left behind", 50) },
+        );
         let both = [(0, "1"), (1, "1"), (1, "2"), (2, "2"), (3, "lost")];
         assert_eq!(
             resync(&mut recovering, sharing(&both, &[])),
@@ -554,7 +561,7 @@ mod tests {
         let sharing = |names: &[&str]| {
             let mut held = held(&[]);
             names.iter().for_each(|name| {
-                held.add(0, "a".into(), &StoredLock { sharers: 1, ..stored(name, 50) }, 0)
+                held.add(0, "a".into(), &StoredLock { shared_holders: 1, ..stored(name, 50) }, 0)
             });
             held
         };

@@ -45,7 +45,7 @@ pub enum Reply {
     Released {
         /// The number of subscribers that received the notification. `None` if the node denied
         /// `PUBLISH`.
-        heard: Option<u32>,
+        subscribers: Option<u32>,
     },
     /// The node passed a released lock directly to the next waiter, by replacing the holder's value
     /// with the waiter's.
@@ -116,7 +116,7 @@ pub struct StoredLock {
     /// Milliseconds until the key expires. `None` if it has no expiry.
     pub left_ms: Option<u64>,
     /// The number of shared holders. 0 for an exclusive lock.
-    pub sharers: u32,
+    pub shared_holders: u32,
 }
 
 impl StoredLock {
@@ -153,7 +153,7 @@ impl fmt::Debug for StoredLock {
             .field("owner", &self.owner())
             .field("wrong_type", &self.value.is_none())
             .field("left_ms", &self.left_ms)
-            .field("sharers", &self.sharers)
+            .field("shared_holders", &self.shared_holders)
             .finish()
     }
 }
@@ -189,7 +189,7 @@ pub enum NodeErrorKind {
     /// restores it.
     Suspended,
     /// The proxy's request queue for this node is full.
-    MailboxFull,
+    QueueFull,
     /// The server replied with an error.
     ServerError(Arc<str>),
     /// The attempt ended before the operation was sent or answered.
@@ -207,7 +207,7 @@ impl NodeErrorKind {
             Self::Unfit(_) => "unfit",
             Self::NoVote(_) => "no_vote",
             Self::Suspended => "suspended",
-            Self::MailboxFull => "mailbox_full",
+            Self::QueueFull => "mailbox_full",
             Self::ServerError(_) => "server_error",
             Self::NotAwaited => "not_awaited",
         }
@@ -241,7 +241,7 @@ impl fmt::Display for NodeErrorKind {
                      proxy probes the node twice a second"
                 )
             }
-            Self::MailboxFull => write!(f, "the proxy's request queue for this node is full"),
+            Self::QueueFull => write!(f, "the proxy's request queue for this node is full"),
             Self::ServerError(what) => write!(f, "error from the server: {what}"),
             Self::NotAwaited => {
                 write!(f, "not awaited: the attempt ended before this node replied")

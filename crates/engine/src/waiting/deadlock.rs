@@ -50,7 +50,7 @@ impl DeadlockCycle {
     ///
     /// All proxies choose the same waiter.
     pub fn victim(&self) -> Option<&DeadlockParticipant> {
-        let candidates = self.0.iter().filter(|member| member.waiter.refuses);
+        let candidates = self.0.iter().filter(|member| member.waiter.aborts_on_deadlock);
         candidates
             .max_by_key(|member| (member.waiter.since_ms, &member.proxy, member.holds.lease.0))
     }
@@ -120,7 +120,7 @@ impl<'a> WaitForGraph<'a> {
     fn new(reports: &'a [WaitReport]) -> Self {
         let mut nodes = Vec::new();
         for report in reports {
-            for queue in &report.lines {
+            for queue in &report.queues {
                 for waiter in &queue.first {
                     // A semaphore waiter accepts any slot, so no single holder blocks it.
                     if waiter.holds.is_empty() || waiter.any_slot {
@@ -242,17 +242,17 @@ mod tests {
             owner,
             since_ms: number,
             waited_ms: 0,
-            more_ms: 0,
+            wait_left_ms: 0,
             mode,
             any_slot: false,
-            refuses: true,
+            aborts_on_deadlock: true,
             holds,
         };
         ReportedQueue { name: name(wants), waiters: 1, first: vec![waiter] }
     }
 
     fn report(queues: Vec<ReportedQueue>) -> WaitReport {
-        WaitReport { proxy: "p".to_owned(), lines: queues }
+        WaitReport { proxy: "p".to_owned(), queues: queues }
     }
 
     fn owners(cycles: &[DeadlockCycle]) -> Vec<Vec<&str>> {

@@ -37,15 +37,15 @@ pub struct QueueFull {
 pub enum ReleaseAction<W> {
     /// Pass the released lock directly to this waiter. The waiter now counts as having an attempt
     /// in flight.
-    Heir(W),
+    HandOver(W),
     /// Release the lock and wake this waiter. The lock cannot be passed to it directly, because it
     /// has an attempt in flight or wants a shared lock.
-    Trying(W),
+    Wake(W),
     /// Release the lock so that other proxies get a chance. This waiter retries unless a waiter at
     /// another proxy is older.
-    Yields(W),
+    Yield(W),
     /// Release the lock and wake these shared waiters, which each make their own attempt.
-    Sharers(Vec<W>),
+    WakeReaders(Vec<W>),
     /// No waiter wants the released lock or semaphore slot.
     Empty,
 }
@@ -297,7 +297,7 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
             Some(queue) => queue.on_release(slot, limit_reached),
             None => ReleaseAction::Empty,
         };
-        if matches!(next, ReleaseAction::Empty | ReleaseAction::Trying(_)) {
+        if matches!(next, ReleaseAction::Empty | ReleaseAction::Wake(_)) {
             self.spares.put(name, slot);
         }
         next
@@ -436,7 +436,7 @@ impl<W: Clone, N> WaitQueue<W, N> {
     fn on_release(&mut self, slot: u32, limit_reached: bool) -> ReleaseAction<W> {
         self.last_refusal = None;
         if slot == 0 && self.head_is_shared() {
-            return ReleaseAction::Sharers(self.eligible_from(0));
+            return ReleaseAction::WakeReaders(self.eligible_from(0));
         }
 
         let Some(successor) = self.successor(slot) else { return ReleaseAction::Empty };
@@ -445,14 +445,14 @@ impl<W: Clone, N> WaitQueue<W, N> {
         // A handover and an attempt in flight have different values, which could split the nodes.
         // A shared waiter makes its own attempt once it is eligible.
         if successor.trying || successor.mode == HoldMode::Shared {
-            return ReleaseAction::Trying(wakes);
+            return ReleaseAction::Wake(wakes);
         }
         if limit_reached {
-            return ReleaseAction::Yields(wakes);
+            return ReleaseAction::Yield(wakes);
         }
 
         successor.trying = true;
-        ReleaseAction::Heir(wakes)
+        ReleaseAction::HandOver(wakes)
     }
 
     /// Returns the waiter that should get the released semaphore slot `slot`.
@@ -556,7 +556,7 @@ mod tests {
             queues.join_since(&a, who, (HoldMode::Exclusive, 1), since_us).unwrap();
         }
         assert_eq!(Vec::from_iter(queues.waiters(&a).copied()), [3, 1, 4, 2]);
-        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(3));
+        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::HandOver(3));
     }
 
     #[test]
@@ -581,7 +581,7 @@ mod tests {
         assert_eq!(queues.last_refusal(&a), None);
         queues.on_failure(&a, first, Some("held"));
         assert_eq!(queues.last_refusal(&a), Some("held"));
-        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(1));
+        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::HandOver(1));
         assert_eq!(queues.last_refusal(&a), None);
         queues.on_grant(&a, first, Some("ours"), Duration::ZERO);
         assert_eq!(queues.leave(&a, first), (Some(2), vec![]));
@@ -612,9 +612,9 @@ mod tests {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
         let head = queues.join(&a, 1, HoldMode::Exclusive, 1).unwrap();
-        assert_eq!(queues.on_release(&a, 0, true), ReleaseAction::Yields(1));
+        assert_eq!(queues.on_release(&a, 0, true), ReleaseAction::Yield(1));
         assert!(queues.on_try(&a, head), "the head makes its own attempt");
-        assert_eq!(queues.on_release(&a, 0, true), ReleaseAction::Trying(1));
+        assert_eq!(queues.on_release(&a, 0, true), ReleaseAction::Wake(1));
     }
 
     #[test]
@@ -643,18 +643,18 @@ mod tests {
             ReleaseAction::Empty,
             "no waiter accepts slot 3"
         );
-        assert_eq!(queues.on_release(&a, 2, false), ReleaseAction::Heir(3));
+        assert_eq!(queues.on_release(&a, 2, false), ReleaseAction::HandOver(3));
         assert_eq!(
             [1, 1].map(|slot| queues.on_release(&a, slot, false)),
-            [ReleaseAction::Heir(2), ReleaseAction::Trying(2)]
+            [ReleaseAction::HandOver(2), ReleaseAction::Wake(2)]
         );
         assert_eq!(
             [0, 0].map(|slot| queues.on_release(&a, slot, false)),
-            [ReleaseAction::Heir(1), ReleaseAction::Trying(1)]
+            [ReleaseAction::HandOver(1), ReleaseAction::Wake(1)]
         );
         queues.on_failure(&a, two, None);
         queues.on_grant(&a, three, None, Duration::ZERO);
-        assert_eq!(queues.on_release(&a, 1, true), ReleaseAction::Yields(2));
+        assert_eq!(queues.on_release(&a, 1, true), ReleaseAction::Yield(2));
     }
 
     #[test]
@@ -664,7 +664,7 @@ mod tests {
         let head = queues.join(&a, 1, HoldMode::Exclusive, 2).unwrap();
         queues.join(&a, 2, HoldMode::Shared, 1).unwrap();
         assert!(queues.on_try(&a, head));
-        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Trying(2));
+        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Wake(2));
     }
 
     /// Otherwise a burst of callers would enter a semaphore with free slots one at a time.
@@ -683,7 +683,7 @@ mod tests {
             [Some(1), Some(2), None, None]
         );
         assert!(!queues.on_try(&a, second), "the waiter has an attempt in flight");
-        assert_eq!(queues.on_release(&a, 2, false), ReleaseAction::Trying(3));
+        assert_eq!(queues.on_release(&a, 2, false), ReleaseAction::Wake(3));
         queues.on_failure(&a, first, None);
         assert_eq!(queues.try_spare(&a, first), Some(2));
         queues.on_failure(&a, second, None);
@@ -727,7 +727,7 @@ mod tests {
             (vec![0, 1, 2], vec![2]),
             "a caller that has left is eligible"
         );
-        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Sharers(vec![1, 2]));
+        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::WakeReaders(vec![1, 2]));
         assert!(
             [1, 1, 2].into_iter().all(|who| queues.on_try(&a, tickets[who])),
             "each shared waiter makes its own attempt"
@@ -754,17 +754,17 @@ mod tests {
         let first = queues.join(&a, 1, HoldMode::Exclusive, 1).unwrap();
         assert!(queues.on_try(&a, first));
         assert!(!queues.on_try(&a, first));
-        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Trying(1));
+        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Wake(1));
         queues.on_failure(&a, first, None);
-        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(1));
+        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::HandOver(1));
         assert_eq!(
             queues.on_release(&a, 0, false),
-            ReleaseAction::Trying(1),
+            ReleaseAction::Wake(1),
             "the handover counts as an attempt"
         );
         queues.join(&a, 2, HoldMode::Exclusive, 1).unwrap();
         assert_eq!(queues.leave(&a, first), (Some(2), vec![]));
-        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(2));
+        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::HandOver(2));
     }
 
     #[test]

@@ -25,14 +25,14 @@ pub struct ReportedWaiter {
     /// The time waited so far, in milliseconds.
     pub waited_ms: u64,
     /// The time until the wait times out, in milliseconds.
-    pub more_ms: u64,
+    pub wait_left_ms: u64,
     /// The requested lock mode.
     pub mode: HoldMode,
     /// Whether the waiter accepts any slot of a semaphore, so that any holder's release unblocks
     /// it.
     pub any_slot: bool,
     /// Whether the caller has asked for its request to fail if it becomes part of a deadlock.
-    pub refuses: bool,
+    pub aborts_on_deadlock: bool,
     /// The leases that the waiter claims to hold while it waits.
     pub holds: Vec<HeldLease>,
 }
@@ -65,7 +65,7 @@ pub struct WaitReport {
     /// The proxy's display name.
     pub proxy: String,
     /// The wait queues, one per lock.
-    pub lines: Vec<ReportedQueue>,
+    pub queues: Vec<ReportedQueue>,
 }
 
 fn letter(mode: HoldMode) -> char {
@@ -82,17 +82,26 @@ fn parse_mode(text: &str) -> HoldMode {
 impl ReportedWaiter {
     /// Appends the waiter's `waits` row, and a `holds` row for each of its leases.
     fn write_rows(&self, text: &mut String) {
-        let Self { owner, since_ms, waited_ms, more_ms, mode, any_slot, refuses, holds } = self;
+        let Self {
+            owner,
+            since_ms,
+            waited_ms,
+            wait_left_ms,
+            mode,
+            any_slot,
+            aborts_on_deadlock,
+            holds,
+        } = self;
         let mut flags = String::from(letter(*mode));
         if *any_slot {
             flags.push('n');
         }
-        if *refuses {
+        if *aborts_on_deadlock {
             flags.push('r');
         }
 
         // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "waits\t{since_ms}\t{waited_ms}\t{more_ms}\t{flags}\t{owner}");
+        let _ = writeln!(text, "waits\t{since_ms}\t{waited_ms}\t{wait_left_ms}\t{flags}\t{owner}");
         for HeldLease { lease, name, mode } in holds {
             let _ = writeln!(text, "holds\t{lease}\t{}\t{}", letter(*mode), name.as_str());
         }
@@ -103,7 +112,7 @@ impl ReportedWaiter {
         let mut fields = row.splitn(5, '\t');
         let since_ms = fields.next()?.parse().ok()?;
         let waited_ms: u64 = fields.next()?.parse().ok()?;
-        let more_ms: u64 = fields.next()?.parse().ok()?;
+        let wait_left_ms: u64 = fields.next()?.parse().ok()?;
         let flags = fields.next()?;
         let owner = fields.next()?;
 
@@ -111,10 +120,10 @@ impl ReportedWaiter {
             owner: owner.to_owned(),
             since_ms,
             waited_ms: waited_ms.saturating_add(age_ms),
-            more_ms: more_ms.saturating_sub(age_ms),
+            wait_left_ms: wait_left_ms.saturating_sub(age_ms),
             mode: parse_mode(flags),
             any_slot: flags.contains('n'),
-            refuses: flags.contains('r'),
+            aborts_on_deadlock: flags.contains('r'),
             holds: Vec::new(),
         })
     }
@@ -144,7 +153,7 @@ impl WaitReport {
     /// Serializes the report to the text that the nodes store.
     pub fn write(&self) -> String {
         let mut text = format!("proxy\t{}\n", self.proxy);
-        for ReportedQueue { name, waiters, first } in &self.lines {
+        for ReportedQueue { name, waiters, first } in &self.queues {
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "line\t{waiters}\t{}", name.as_str());
             for waiter in first {
@@ -173,13 +182,13 @@ impl WaitReport {
         let (kind, rest) = line.split_once('\t').unwrap_or((line, ""));
         match kind {
             "proxy" => self.proxy = rest.to_owned(),
-            "line" => self.lines.push(ReportedQueue::parse(rest)?),
+            "line" => self.queues.push(ReportedQueue::parse(rest)?),
             "waits" => {
-                let queue = self.lines.last_mut()?;
+                let queue = self.queues.last_mut()?;
                 queue.first.push(ReportedWaiter::parse(rest, age_ms)?);
             }
             "holds" => {
-                let waiter = self.lines.last_mut()?.first.last_mut()?;
+                let waiter = self.queues.last_mut()?.first.last_mut()?;
                 waiter.holds.push(HeldLease::parse(rest)?);
             }
             _ => {}
@@ -203,10 +212,10 @@ mod tests {
             owner: text.to_owned(),
             since_ms: number,
             waited_ms: number / 2,
-            more_ms: number / 3,
+            wait_left_ms: number / 3,
             mode,
             any_slot: flags & 2 > 0,
-            refuses: flags & 4 > 0,
+            aborts_on_deadlock: flags & 4 > 0,
             holds,
         }
     }
@@ -219,12 +228,12 @@ mod tests {
                 waiters: *number,
                 first: vec![waiter("name", u64::from(*number), *flags), waiter("x y", 7, 0)],
             };
-            let report = WaitReport { proxy: "web-1:50051".to_owned(), lines: lines.iter().map(line).collect() };
+            let report = WaitReport { proxy: "web-1:50051".to_owned(), queues: lines.iter().map(line).collect() };
             prop_assert_eq!(WaitReport::read(&report.write(), 0), report.clone());
             let older = WaitReport::read(&report.write(), age);
-            for (old, new) in older.lines.iter().flat_map(|line| &line.first).zip(report.lines.iter().flat_map(|line| &line.first)) {
+            for (old, new) in older.queues.iter().flat_map(|line| &line.first).zip(report.queues.iter().flat_map(|line| &line.first)) {
                 prop_assert_eq!(old.waited_ms, new.waited_ms + age);
-                prop_assert_eq!(old.more_ms, new.more_ms.saturating_sub(age));
+                prop_assert_eq!(old.wait_left_ms, new.wait_left_ms.saturating_sub(age));
             }
         }
 
@@ -237,18 +246,18 @@ mod tests {
     #[test]
     fn rows_after_a_malformed_row_are_not_attributed_to_an_earlier_lock() {
         let report = WaitReport::read("line\t1\ta\nline\tmany\tb\nwaits\t1\t2\t3\ta\tann\n", 0);
-        assert_eq!(report.lines.len(), 1);
-        assert_eq!(report.lines[0].first, []);
+        assert_eq!(report.queues.len(), 1);
+        assert_eq!(report.queues[0].first, []);
     }
 
     #[test]
     fn unknown_lines_and_flags_are_ignored() {
         let text = "proxy\tp\nline\t2\ta\nwaits\t1\t2\t3\tanr?\tann\nmood\tbad\nholds\t0123456789abcdef\ta\tb\n";
         let report = WaitReport::read(text, 0);
-        let waiter = &report.lines[0].first[0];
+        let waiter = &report.queues[0].first[0];
         assert!(
             waiter.any_slot
-                && waiter.refuses
+                && waiter.aborts_on_deadlock
                 && waiter.owner == "ann"
                 && waiter.holds[0].name.as_str() == "b"
         );

@@ -673,9 +673,9 @@ mod tests {
             NodeErrorKind::Down(text()),
             NodeErrorKind::ConnectionLost(text()),
             NodeErrorKind::Unfit(text()),
-            NodeErrorKind::NoVote(redlockd_engine::membership::VoteStatus::Unread),
+            NodeErrorKind::NoVote(redlockd_engine::membership::VoteStatus::Unverified),
             NodeErrorKind::Suspended,
-            NodeErrorKind::MailboxFull,
+            NodeErrorKind::QueueFull,
             NodeErrorKind::ServerError(text()),
             NodeErrorKind::NotAwaited,
         ] {

@@ -44,7 +44,7 @@ pub use connect::discovered_primary::{DiscoveredPrimary, HashSlotProblem};
 #[doc(hidden)]
 pub use connect::gateway_slot::claimed_slot;
 #[doc(hidden)]
-pub use connect::open_error::OpenError;
+pub use connect::link_error::LinkError;
 pub use operands::{Key, NodeTimestamp, ReleaseNotification};
 #[doc(hidden)]
 pub use operation::Operation;
@@ -80,7 +80,7 @@ pub trait Node: Send + Sync + 'static {
     /// Adds to the error of a connection attempt that has just timed out what it was waiting for: a
     /// DNS lookup, or an announced primary.
     #[doc(hidden)]
-    fn explain_timeout(&self, timeout: OpenError) -> OpenError {
+    fn explain_timeout(&self, timeout: LinkError) -> LinkError {
         timeout
     }
 
@@ -396,10 +396,10 @@ pub enum ConnectionError {
     Server(Arc<str>),
     /// The connection was closed or could not be opened.
     #[error("{0}")]
-    Closed(OpenError),
+    Closed(LinkError),
 }
 
-/// The facts about an [`OpenError`] that decisions depend on. Not offered to users.
+/// The facts about an [`LinkError`] that decisions depend on. Not offered to users.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

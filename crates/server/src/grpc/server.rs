@@ -60,7 +60,7 @@ pub struct Listeners {
     pub tcp: TcpListener,
     /// The acceptor that performs TLS handshakes and decides whether plaintext connections are
     /// allowed.
-    pub door: Arc<ConnectionAcceptor>,
+    pub acceptor: Arc<ConnectionAcceptor>,
     /// The Unix socket for local clients, if one is configured.
     pub socket: Option<UnixSocketListener>,
 }
@@ -70,7 +70,7 @@ pub struct Listeners {
 /// When `ended` is cancelled, stops accepting and waits for the open connections to finish their
 /// requests.
 pub async fn serve(
-    Listeners { tcp, door: acceptor, socket }: Listeners,
+    Listeners { tcp, acceptor, socket }: Listeners,
     services: GrpcRouter,
     threads: Vec<Handle>,
     ended: CancellationToken,
@@ -153,7 +153,7 @@ impl ApiServer {
         // Any remaining permits are reserved for clients with few connections.
         let permit = match services.connection_permit() {
             Ok(permit) => permit,
-            Err(limit) => return self.acceptor.report_connection_limit(peer, limit.bound),
+            Err(limit) => return self.acceptor.report_connection_limit(peer, limit.limit),
         };
 
         let watcher = self.connections.watcher();

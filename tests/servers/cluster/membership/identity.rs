@@ -35,7 +35,7 @@ async fn wait_for_detail(proxy: &Proxy, node: usize, fragment: &str) -> String {
 }
 
 fn incarnations(cluster: &Cluster) -> Vec<Vec<IncarnationId>> {
-    cluster.nodes.iter().map(|node| record(node).unwrap().seats).collect()
+    cluster.nodes.iter().map(|node| record(node).unwrap().incarnations).collect()
 }
 
 #[tokio::test]

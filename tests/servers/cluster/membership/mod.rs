@@ -126,7 +126,7 @@ async fn wait_for_rejoin(node: &Redis) {
 async fn wait_for_new_incarnation(node: &Redis, previous: IncarnationId) {
     let run_id = node.info("run_id");
     let is_complete = |record: &MembershipRecord| {
-        *record.run_id == run_id && record.id != previous && record.joining.is_none()
+        *record.run_id == run_id && record.id != previous && record.recovery.is_none()
     };
     until("the node to rejoin", || async { record(node).filter(is_complete) }).await;
 }

@@ -315,7 +315,7 @@ async fn interrupt_resync(cluster: &Cluster, failing: &Redis, rule: &str) {
     let last = cluster.nodes.last().unwrap();
     until("a request to be repeated within one resync", || async {
         // With five nodes, a resync can complete without `failing` among its sources.
-        if record(last).is_some_and(|record| record.joining.is_none()) {
+        if record(last).is_some_and(|record| record.recovery.is_none()) {
             last.cli(&["FLUSHALL"]);
         }
         (denied_commands(failing) > started_resyncs(&cluster.nodes[0]) - before + 1).then_some(())
@@ -364,7 +364,7 @@ async fn a_resync_does_not_resume_on_another_incarnation_of_its_source() {
 
         let mut rejoined = record(source).unwrap();
         rejoined.id = IncarnationId::after(rejoined.id, 0, 0);
-        rejoined.seats[0] = rejoined.id;
+        rejoined.incarnations[0] = rejoined.id;
         source.cli(&["SET", "redlockd:member", &rejoined.to_string()]);
 
         source.cli(&["ACL", "SETUSER", "default", "+scan"]);

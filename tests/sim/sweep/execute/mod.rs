@@ -326,7 +326,7 @@ impl<'a> Run<'a> {
             }
             CaseOperation::Revoke | CaseOperation::RevokeNow => {
                 let mode = if operation == CaseOperation::Revoke {
-                    RevokeMode::RunsOut
+                    RevokeMode::AtExpiry
                 } else {
                     RevokeMode::Now
                 };

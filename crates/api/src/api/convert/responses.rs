@@ -70,7 +70,7 @@ pub fn contended(
     proto::Contended {
         owner: label(owner.as_ref()),
         retry_after: Some(proto_duration(retry_after)),
-        place_in_line: saturating_u32(position.before),
+        place_in_line: saturating_u32(position.waiters_ahead),
         expected_wait: position.expected.map(proto_duration),
         holders: shared_holders,
         name: name.map(|name| name.as_str().to_owned()).unwrap_or_default(),
@@ -158,7 +158,7 @@ pub fn holding(
         None => State::Free(proto::Free {}),
     };
     let votes = holding.votes.into_iter().map(|(node, vote)| node_vote(&node, vote)).collect();
-    let holders = holding.sharers.iter().map(|held| holder(0, held)).collect();
+    let holders = holding.shared_holders.iter().map(|held| holder(0, held)).collect();
     let tree = around.above.as_ref();
     let tree = tree.map(|(name, held)| proto::TreeHolder {
         name: name.as_str().to_owned(),
@@ -214,7 +214,7 @@ fn holder(slot: u32, held: &HolderInfo) -> proto::Holder {
         revoked: held.revoked,
         released: held.released,
         hold_left: held.released.then(|| proto_duration(held.left)),
-        holders: held.sharers,
+        holders: held.shared_holders,
         mode: proto_mode(held.mode),
         ..proto::Holder::default()
     }
@@ -275,8 +275,12 @@ pub fn held_lock(held: ListedLock) -> proto::HeldLock {
         fencing_token: held.token.map(Token::get),
         waiters: saturating_u32(held.waiters),
         nodes: saturating_u32(held.nodes),
-        holders: held.sharers,
-        mode: proto_mode(if held.sharers > 0 { HoldMode::Shared } else { HoldMode::Exclusive }),
+        holders: held.shared_holders,
+        mode: proto_mode(if held.shared_holders > 0 {
+            HoldMode::Shared
+        } else {
+            HoldMode::Exclusive
+        }),
         lease: held.lease.to_string(),
         revoked: held.revoked,
         ..proto::HeldLock::default()

@@ -68,8 +68,8 @@ pub(super) fn request_end(spec: &AcquireRequest, failure: &AcquireError) {
         AcquireError::Contended { name: Some(name), .. } => {
             format!("; the unavailable lock is {}", name.as_str())
         }
-        AcquireError::Contended { position, .. } if position.before > 0 => {
-            format!("; waiters ahead at this proxy: {}", position.before)
+        AcquireError::Contended { position, .. } if position.waiters_ahead > 0 => {
+            format!("; waiters ahead at this proxy: {}", position.waiters_ahead)
         }
         AcquireError::NoQuorum(error) => format!("; {}", describe_nodes(error)),
         _ => String::new(),

@@ -80,7 +80,7 @@ impl Coordinator {
         let spec = AcquireRequest {
             mode: id.mode,
             token_required,
-            migration_role: GroupMigrationRole::Second(id.value.clone()),
+            migration_role: GroupMigrationRole::Destination(id.value.clone()),
             ..AcquireRequest::new(id.name.clone(), ttl, Arc::default(), received)
         };
 
@@ -121,7 +121,7 @@ impl Coordinator {
     /// Returns an upper bound on all fencing tokens that this group has issued.
     pub async fn token_upper_bound(&self) -> Result<u64, NoQuorum> {
         if let FencingCounter::Designated(counter) = &self.counter {
-            return counter.above_all().await.map_err(counter_error);
+            return counter.token_upper_bound().await.map_err(counter_error);
         }
 
         let mut counters = NodeTokenCounters::default();

@@ -26,8 +26,8 @@ impl ReplyHandler for HandoverReplyHandler {
         self.collector.on_sending(node)
     }
 
-    fn is_half(&self) -> bool {
-        self.collector.is_half()
+    fn is_migrating(&self) -> bool {
+        self.collector.is_migrating()
     }
 
     fn for_release(&self) -> Option<Arc<dyn ReplyHandler>> {

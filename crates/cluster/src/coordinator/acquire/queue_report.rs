@@ -101,7 +101,7 @@ impl LocalWaitQueues {
 
         for waiter in &waiters {
             let caller = &waiter.spec.caller;
-            let is_victim = caller.holds.contains(&victim.holds) && caller.refuses;
+            let is_victim = caller.holds.contains(&victim.holds) && caller.aborts_on_deadlock;
             if !is_victim {
                 continue;
             }
@@ -149,10 +149,10 @@ fn report_waiter(waiter: &Waiter, now: Instant, wall_ms: u64) -> wait_report::Re
         owner: owner.as_ref().map_or("", OwnerLabel::as_str).to_owned(),
         since_ms: wall_ms.saturating_sub(whole_millis(waited)),
         waited_ms: whole_millis(waited),
-        more_ms: whole_millis(wait_left + waiter.spec.options.further_wait),
+        wait_left_ms: whole_millis(wait_left + waiter.spec.options.further_wait),
         mode: *mode,
         any_slot: *slots > 1,
-        refuses: caller.refuses,
+        aborts_on_deadlock: caller.aborts_on_deadlock,
         holds: caller.holds.clone(),
     }
 }

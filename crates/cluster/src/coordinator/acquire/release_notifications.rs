@@ -327,7 +327,7 @@ impl MessageHandler for NodeMessageHandler {
         self.coordinator.metrics.node(self.node).set_subscribed(false);
     }
 
-    fn on_deaf(&self, why: &str) {
+    fn on_disconnected(&self, why: &str) {
         let link = &self.coordinator.links[self.node];
         // The link logs a node that is down. A single failure may be only a closed connection.
         if link.is_up() && self.failures.fetch_add(1, Ordering::Relaxed) == 1 {

@@ -48,7 +48,7 @@ impl<'a> Acquisition<'a> {
         let queue = WaitQueueGuard::join(coordinator, spec).map_err(AcquireError::QueueFull)?;
         coordinator.metrics.wait_begins();
         if operation_log::is_enabled() {
-            debug_log::queued(spec, queue.view().before);
+            debug_log::queued(spec, queue.view().waiters_ahead);
         }
 
         let mut schedule = RetrySchedule::new(coordinator, spec);
@@ -133,7 +133,7 @@ impl<'a> Acquisition<'a> {
             // A waiter whose first attempt overlapped a release has not lost to another caller yet.
             let is_first_retry =
                 matches!(action, WaiterAction::Attempt(_)) && schedule.failures <= 1;
-            if !schedule.standing.needs_request() || queue.view().before > 0 {
+            if !schedule.standing.needs_request() || queue.view().waiters_ahead > 0 {
                 turn_request.withdraw();
             } else if !is_first_retry {
                 turn_request.store();
@@ -353,7 +353,7 @@ struct RetrySchedule {
     failures: u32,
     /// The number of consecutive attempts that requested one node's vote first, to avoid a split
     /// vote.
-    one_first: u32,
+    with_first_node: u32,
     /// The time of the next attempt. `None` until the waiter reaches the head of the queue and a
     /// delay is scheduled.
     next_attempt: Option<Instant>,
@@ -382,7 +382,7 @@ impl RetrySchedule {
         Self {
             wait_ends: spec.wait_ends(coordinator.settings.drift),
             failures: 0,
-            one_first: 0,
+            with_first_node: 0,
             next_attempt: None,
             cause: None,
             not_before: None,
@@ -464,7 +464,7 @@ impl RetrySchedule {
         self.was_refused_since_wake_up =
             matches!(failure, AcquireError::Contended { settled: true, .. });
 
-        let failures = if self.one_first == 0 { self.failures } else { self.one_first };
+        let failures = if self.with_first_node == 0 { self.failures } else { self.with_first_node };
         let poller = self.poller.get_or_insert_with(|| coordinator.wait_queues.pollers.clone());
         let is_subscribed = coordinator.receives_all_releases(&spec.name);
         let pollers = is_subscribed.then_some(Arc::strong_count(poller) - 1);
@@ -497,12 +497,12 @@ impl RetrySchedule {
     /// After a failure, attempts ask one node first to avoid split votes
     /// (`docs/design/protocol/leases.md`, "Split votes").
     fn next_order(&mut self) -> FanOutOrder {
-        self.one_first = if self.failures == 0 {
+        self.with_first_node = if self.failures == 0 {
             0
         } else {
-            (self.one_first + 1) % (MAX_ONE_FIRST_ATTEMPTS + 1)
+            (self.with_first_node + 1) % (MAX_ONE_FIRST_ATTEMPTS + 1)
         };
-        if self.one_first == 0 { FanOutOrder::AllAtOnce } else { FanOutOrder::OneFirst }
+        if self.with_first_node == 0 { FanOutOrder::AllAtOnce } else { FanOutOrder::OneFirst }
     }
 }
 

@@ -187,7 +187,7 @@ impl VoteCollector {
         match step {
             AcquireStep::Wait => {}
             // The upgrade below succeeds because the caller holds a reference to the collector.
-            AcquireStep::AskTheOthers => {
+            AcquireStep::AskRemaining => {
                 let others = self.lock().round.others();
                 if let Some(this) = self.this.upgrade() {
                     this.request_votes(others);
@@ -238,17 +238,17 @@ impl VoteCollector {
         let step = self.lock().round.check_token(issued.block_end);
 
         match step {
-            FencingTokenVerdict::Good => self.conclude(VoteResult::Quorum(Ok(issued.token))),
-            FencingTokenVerdict::LeftBehind { later } => {
+            FencingTokenVerdict::Valid => self.conclude(VoteResult::Quorum(Ok(issued.token))),
+            FencingTokenVerdict::Stale { later } => {
                 fence.on_stale_block(later);
                 self.clone().request_token(fence);
             }
-            FencingTokenVerdict::Tell(nodes) if nodes.is_empty() => {
+            FencingTokenVerdict::StoreBlock(nodes) if nodes.is_empty() => {
                 let why = "a quorum granted the lock, but some of its nodes failed to store the \
                     newly reserved range of fencing tokens";
                 self.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(why.into()))));
             }
-            FencingTokenVerdict::Tell(nodes) => self.store_token_block(issued, nodes),
+            FencingTokenVerdict::StoreBlock(nodes) => self.store_token_block(issued, nodes),
         }
     }
 
@@ -385,7 +385,7 @@ impl GrantedLocks for VoteCollector {
             value: self.value.clone(),
             token,
             granted_at: self.coordinator.env.wall_clock(),
-            bundle: None,
+            keys: None,
         }
     }
 
@@ -455,7 +455,7 @@ impl ReplyHandler for VoteCollector {
         self.lock().round.on_sending(node)
     }
 
-    fn is_half(&self) -> bool {
+    fn is_migrating(&self) -> bool {
         self.is_migrating
     }
 
@@ -540,7 +540,8 @@ impl ReplyHandler for TokenBlockAckCollector {
 
         // Continue after the reply that completes the quorum or shows a later range, or after the
         // last reply.
-        *missing = if matches!(verdict, FencingTokenVerdict::Tell(_)) { *missing - 1 } else { 0 };
+        *missing =
+            if matches!(verdict, FencingTokenVerdict::StoreBlock(_)) { *missing - 1 } else { 0 };
         if *missing > 0 {
             return;
         }
@@ -586,8 +587,8 @@ pub(crate) fn prepare(
         mode: spec.mode,
         owner: spec.owner.clone(),
         value: match &spec.migration_role {
-            GroupMigrationRole::Second(value) => value.clone(),
-            GroupMigrationRole::Whole | GroupMigrationRole::First => LockValue::with_head(
+            GroupMigrationRole::Destination(value) => value.clone(),
+            GroupMigrationRole::NotMigrating | GroupMigrationRole::Source => LockValue::with_head(
                 nonce(coordinator, spec),
                 request_key(coordinator, spec),
                 spec.owner.as_ref(),

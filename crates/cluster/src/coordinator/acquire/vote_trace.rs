@@ -74,8 +74,8 @@ impl ReplyHandler for TracingReplyHandler {
         self.reply_to.on_sending(node)
     }
 
-    fn is_half(&self) -> bool {
-        self.reply_to.is_half()
+    fn is_migrating(&self) -> bool {
+        self.reply_to.is_migrating()
     }
 
     fn for_release(&self) -> Option<Arc<dyn ReplyHandler>> {

@@ -223,7 +223,7 @@ impl LocalWaitQueues {
             slot = index;
         }
 
-        if let ReleaseAction::Yields(recipient) = &next {
+        if let ReleaseAction::Yield(recipient) = &next {
             recipient.note_freed_slot(slot);
         }
         next
@@ -335,8 +335,8 @@ impl LocalWaitQueues {
     /// Returns the queue position that a new waiter for `name` would get.
     pub(crate) fn view(&self, name: &LockName) -> QueuePosition {
         let queues = self.queues();
-        let before = queues.len(name);
-        QueuePosition { before, expected: queues.expected_wait(name, before) }
+        let waiters_ahead = queues.len(name);
+        QueuePosition { waiters_ahead, expected: queues.expected_wait(name, waiters_ahead) }
     }
 }
 
@@ -428,8 +428,8 @@ impl WaitQueueGuard {
     /// Returns this waiter's queue position and estimated wait.
     pub(crate) fn view(&self) -> QueuePosition {
         let queues = self.queues();
-        let before = queues.position(self.name(), self.ticket).unwrap_or_default();
-        QueuePosition { before, expected: queues.expected_wait(self.name(), before) }
+        let waiters_ahead = queues.position(self.name(), self.ticket).unwrap_or_default();
+        QueuePosition { waiters_ahead, expected: queues.expected_wait(self.name(), waiters_ahead) }
     }
 
     /// Waits until this waiter is notified or becomes the head of the queue.

@@ -26,17 +26,18 @@ impl NodeObserver {
 /// Returns the `reason` label of `redlock_node_quarantined`, or `None` if the node can vote.
 pub(in crate::coordinator) fn no_vote_reason(status: &VoteStatus) -> Option<&'static str> {
     match status {
-        VoteStatus::Votes => None,
+        VoteStatus::Voting => None,
         VoteStatus::New { .. } => Some(RecoveryReason::Missing.as_str()),
-        VoteStatus::Quarantined { because, .. } | VoteStatus::Recovering { because, .. } => {
-            Some(because.as_str())
+        VoteStatus::Quarantined { reason, .. } | VoteStatus::Recovering { reason, .. } => {
+            Some(reason.as_str())
         }
-        VoteStatus::OutNamed => Some("out_named"),
-        VoteStatus::Suspect => Some("suspect"),
-        VoteStatus::Unread | VoteStatus::Raising | VoteStatus::Listing | VoteStatus::Elsewhere => {
-            Some("joining")
-        }
-        VoteStatus::Standby(_) | VoteStatus::Foreign(_) => Some("foreign"),
+        VoteStatus::Superseded => Some("out_named"),
+        VoteStatus::ClockSuspect => Some("suspect"),
+        VoteStatus::Unverified
+        | VoteStatus::RaisingMaxTtl
+        | VoteStatus::ChangingNodeList
+        | VoteStatus::OtherGroup => Some("joining"),
+        VoteStatus::Standby(_) | VoteStatus::Unfit(_) => Some("foreign"),
     }
 }
 
@@ -86,20 +87,20 @@ impl LinkObserver for NodeObserver {
         self.metrics.no_vote(no_vote_reason(status));
 
         match status {
-            VoteStatus::Votes => info!(node, "node can vote"),
-            VoteStatus::Unread
-            | VoteStatus::Raising
-            | VoteStatus::Listing
-            | VoteStatus::Elsewhere
+            VoteStatus::Voting => info!(node, "node can vote"),
+            VoteStatus::Unverified
+            | VoteStatus::RaisingMaxTtl
+            | VoteStatus::ChangingNodeList
+            | VoteStatus::OtherGroup
             | VoteStatus::Recovering { .. }
             | VoteStatus::New { .. } => {
                 info!(node, %status, "node cannot vote yet");
             }
-            VoteStatus::Quarantined { .. } | VoteStatus::Suspect | VoteStatus::OutNamed => {
+            VoteStatus::Quarantined { .. } | VoteStatus::ClockSuspect | VoteStatus::Superseded => {
                 warn!(node, status = %status.describe(node), "node cannot vote")
             }
             VoteStatus::Standby(_) => info!(node, %status, "node cannot vote yet"),
-            VoteStatus::Foreign(_) => error!(node, %status, "node cannot vote"),
+            VoteStatus::Unfit(_) => error!(node, %status, "node cannot vote"),
         }
     }
 

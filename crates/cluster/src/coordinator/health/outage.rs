@@ -148,7 +148,7 @@ impl Coordinator {
     fn first_write_refusal(&self, check: ReadinessCheck) -> Option<String> {
         let mut failing = self.links.iter().filter(|link| link.is_up() && !check.accepts(link));
         failing.find_map(|link| {
-            let why = explain_refusal(&link.status().refuses?);
+            let why = explain_refusal(&link.status().write_error?);
             Some(format!("{} rejects writes: {why}", link.address()))
         })
     }

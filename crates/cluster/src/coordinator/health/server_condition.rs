@@ -27,7 +27,7 @@ impl ServerCause {
         match status {
             _ if status.awaits_old_server() => Self::OldServer,
             VoteStatus::New { .. } => Self::NotBootstrapped,
-            VoteStatus::Quarantined { because: RecoveryReason::Clock, .. } => Self::ClockStep,
+            VoteStatus::Quarantined { reason: RecoveryReason::Clock, .. } => Self::ClockStep,
             VoteStatus::Quarantined { .. } => Self::DataLoss,
             _ => Self::Other,
         }
@@ -37,7 +37,7 @@ impl ServerCause {
 impl ServerStatusSnapshot {
     /// Returns whether the server is unusable because it refuses the credentials.
     pub(crate) fn is_login_refused(&self) -> bool {
-        matches!(&self.status.reach, Reachability::Down(error) if error.failure.is_login_refused())
+        matches!(&self.status.reachability, Reachability::Down(error) if error.failure.is_login_refused())
     }
 
     /// Returns the server's health and the reason for it. The reason is empty if the server is up.
@@ -54,7 +54,7 @@ impl ServerStatusSnapshot {
     /// Returns why the server is not up, or `None` if it is.
     #[doc(hidden)]
     pub fn cause(&self) -> Option<ServerCause> {
-        Some(match (&self.status.reach, &self.status.vote_status) {
+        Some(match (&self.status.reachability, &self.status.vote_status) {
             (Reachability::Silent | Reachability::Suspended, _) => ServerCause::Timeout,
             (Reachability::Down(error), _) => match error.failure.cause {
                 FailureCause::DnsTimeout => ServerCause::DnsTimeout,
@@ -62,8 +62,8 @@ impl ServerStatusSnapshot {
                 _ => ServerCause::Other,
             },
             (Reachability::Unfit(_), _) => ServerCause::Other,
-            (Reachability::Up, None | Some(VoteStatus::Votes)) => {
-                let is_full = is_out_of_memory(self.status.refuses.as_deref()?);
+            (Reachability::Up, None | Some(VoteStatus::Voting)) => {
+                let is_full = is_out_of_memory(self.status.write_error.as_deref()?);
                 if is_full { ServerCause::OutOfMemory } else { ServerCause::Other }
             }
             (Reachability::Up, Some(status)) => ServerCause::of_vote_status(status),
@@ -72,24 +72,23 @@ impl ServerStatusSnapshot {
 
     /// Returns the health with a reason. `describe` gets the node's status and its address.
     fn condition_with(&self, describe: fn(&VoteStatus, &str) -> String) -> (ServerHealth, String) {
-        let refusal = self.status.refuses.as_deref().map(explain_refusal);
+        let refusal = self.status.write_error.as_deref().map(explain_refusal);
         let refusal = refusal.map(|why| format!("the server rejects writes: {why}"));
 
-        match (&self.status.reach, &self.status.vote_status) {
+        match (&self.status.reachability, &self.status.vote_status) {
             (Reachability::Silent, _) => (ServerHealth::Silent, NodeErrorKind::Silent.to_string()),
             (Reachability::Suspended, _) => {
                 (ServerHealth::Suspended, NodeErrorKind::Suspended.to_string())
             }
             (Reachability::Down(why), _) => (ServerHealth::Down, why.to_string()),
             (Reachability::Unfit(why), _) => (ServerHealth::Unfit, why.to_string()),
-            (Reachability::Up, None | Some(VoteStatus::Votes)) => match refusal {
+            (Reachability::Up, None | Some(VoteStatus::Voting)) => match refusal {
                 None => (ServerHealth::Up, String::new()),
                 Some(refusal) => (ServerHealth::Unfit, refusal),
             },
-            (
-                Reachability::Up,
-                Some(status @ (VoteStatus::Standby(_) | VoteStatus::Foreign(_))),
-            ) => (ServerHealth::Unfit, describe(status, &self.address)),
+            (Reachability::Up, Some(status @ (VoteStatus::Standby(_) | VoteStatus::Unfit(_)))) => {
+                (ServerHealth::Unfit, describe(status, &self.address))
+            }
             (Reachability::Up, Some(status)) => {
                 let status = describe(status, &self.address);
                 let refusal = refusal.map(|refusal| format!("; {refusal}")).unwrap_or_default();

@@ -113,7 +113,7 @@ impl Coordinator {
             let (shared, others) = step
                 .locks
                 .into_iter()
-                .partition::<Vec<_>, _>(|(_, stored)| needs_holders && stored.sharers > 1);
+                .partition::<Vec<_>, _>(|(_, stored)| needs_holders && stored.shared_holders > 1);
             consumer.add_rows(self.to_rows(node, others).await, asked_ms, is_first);
             let mut busy = scanned + (self.env.now() - received_at).min(MAX_STEP_BUSY_TIME);
 

@@ -36,7 +36,7 @@ impl Coordinator {
 
         // An exclusive holder of the subtree key holds the name itself, so it is not counted as
         // below.
-        let below = below?.map_or(0, |held| held.sharers);
+        let below = below?.map_or(0, |held| held.shared_holders);
         let above = above
             .into_iter()
             .zip(holders?)

@@ -83,7 +83,7 @@ impl<'a> LeaseEvent<'a> {
 pub trait LeaseObserver: Send + Sync {
     /// Handles an event for the lease `id`. `hold` is the time for which a grant or release keeps
     /// the lock unavailable without a renewed lease.
-    fn sees(&self, id: &LockId, event: LeaseEvent<'_>, hold: Option<Duration>);
+    fn on_event(&self, id: &LockId, event: LeaseEvent<'_>, hold: Option<Duration>);
 
     /// Handles a renewal that has made the lease `id` valid for `validity` from now.
     fn sees_renewal(&self, id: &LockId, validity: Duration);
@@ -93,8 +93,8 @@ pub trait LeaseObserver: Send + Sync {
 pub(crate) struct WithHold<'a>(pub &'a dyn LeaseObserver, pub Duration);
 
 impl LeaseObserver for WithHold<'_> {
-    fn sees(&self, id: &LockId, event: LeaseEvent<'_>, _: Option<Duration>) {
-        self.0.sees(id, event, Some(self.1));
+    fn on_event(&self, id: &LockId, event: LeaseEvent<'_>, _: Option<Duration>) {
+        self.0.on_event(id, event, Some(self.1));
     }
 
     fn sees_renewal(&self, id: &LockId, validity: Duration) {
@@ -181,7 +181,7 @@ impl HistoryShard {
         let past = self.notable.peek(name).or_else(|| self.routine.peek(name))?;
         past.events().find(|event| {
             kinds.contains(&event.kind)
-                && matches!(&event.who, LockEventSubject::Lease(value) if value == lease)
+                && matches!(&event.subject, LockEventSubject::Lease(value) if value == lease)
         })
     }
 
@@ -295,7 +295,7 @@ impl Coordinator {
             return;
         }
 
-        observer.sees(id, lease_event, None);
+        observer.on_event(id, lease_event, None);
         if matches!(lease_event, LeaseEvent::Renewed) && id.mode == HoldMode::Shared {
             // A shared lock can have more holders than the history retains. Their renewals would
             // then look like adoptions of unknown leases.
@@ -322,10 +322,10 @@ impl Coordinator {
                 LeaseEvent::Adopted(before) => previous_lease_id(before, name),
                 _ => detail.clone(),
             };
-            let who = LockEventSubject::Lease(value.clone());
+            let subject = LockEventSubject::Lease(value.clone());
             self.history.add(
                 name,
-                LockActivity { kind, at, who, token: id.token, lasted, detail, count: 1 },
+                LockActivity { kind, at, subject, token: id.token, lasted, detail, count: 1 },
             );
         }
     }
@@ -343,7 +343,7 @@ impl Coordinator {
         let event = LockActivity {
             kind: LockActivityKind::Granted,
             at: self.history.moment(self.env.now()),
-            who: LockEventSubject::Lease(lease.clone()),
+            subject: LockEventSubject::Lease(lease.clone()),
             token: None,
             lasted: Duration::ZERO,
             detail: None,
@@ -364,7 +364,7 @@ impl Coordinator {
         let event = LockActivity {
             kind: LockActivityKind::Refused,
             at: self.history.moment(self.env.now()),
-            who: LockEventSubject::Caller(owner.cloned()),
+            subject: LockEventSubject::Caller(owner.cloned()),
             token: None,
             lasted: waited,
             detail: Some(why.into()),
@@ -381,7 +381,7 @@ impl Coordinator {
         let event = LockActivity {
             kind: LockActivityKind::Revoked,
             at: self.history.moment(self.env.now()),
-            who: LockEventSubject::Lease(lease.clone()),
+            subject: LockEventSubject::Lease(lease.clone()),
             token: None,
             lasted: left,
             detail: Some(why.into()),
@@ -401,7 +401,7 @@ impl Coordinator {
         let event = LockActivity {
             kind: LockActivityKind::Released,
             at: self.history.moment(now),
-            who: LockEventSubject::Lease(lease.clone()),
+            subject: LockEventSubject::Lease(lease.clone()),
             token: grant.and_then(|grant| grant.token),
             lasted: grant.map_or(Duration::ZERO, |grant| self.history.age(grant.at, now)),
             detail: None,
@@ -442,7 +442,7 @@ impl Coordinator {
         let event = LockActivity {
             kind: LockActivityKind::Expired,
             at: self.history.moment(at),
-            who: LockEventSubject::Lease(value),
+            subject: LockEventSubject::Lease(value),
             token,
             lasted: held.saturating_sub(since),
             detail: None,
@@ -508,8 +508,8 @@ fn history_entry(
     event: LockActivity,
     ago: impl Fn(CompactInstant) -> Duration,
 ) -> HistoryEntry {
-    let LockActivity { kind, at, who, token, lasted, detail, count } = event;
-    let (owner, lease) = match who {
+    let LockActivity { kind, at, subject, token, lasted, detail, count } = event;
+    let (owner, lease) = match subject {
         LockEventSubject::Lease(value) => {
             let stored = value.as_str().as_bytes();
             (LockValue::public_label(stored), Some(lease_id(stored)))
@@ -532,13 +532,13 @@ mod tests {
     use super::*;
 
     fn event(second: u64, ms: u64) -> LockActivity {
-        let (at, who) =
+        let (at, subject) =
             (CompactInstant::at(Duration::from_secs(second)), LockEventSubject::Caller(None));
         let lasted = Duration::from_millis(ms);
         LockActivity {
             kind: LockActivityKind::Granted,
             at,
-            who,
+            subject,
             token: None,
             lasted,
             detail: None,

@@ -27,7 +27,7 @@ pub struct LockStatus {
     /// lease that expires last.
     pub held: Option<HolderInfo>,
     /// All holders of a shared lock. Empty if the lock is exclusive or free.
-    pub sharers: Vec<HolderInfo>,
+    pub shared_holders: Vec<HolderInfo>,
     /// Each node's address and what it stores for the lock.
     pub votes: Vec<(Arc<str>, NodeLockState)>,
 }
@@ -40,7 +40,7 @@ pub struct HolderInfo {
     /// Whether the lease is exclusive or shared.
     pub mode: HoldMode,
     /// The number of shared holders, or 0 for an exclusive lock.
-    pub sharers: u32,
+    pub shared_holders: u32,
     /// Whether the lease was revoked and can no longer be renewed.
     pub revoked: bool,
     /// True if the lease was released, so that only its hold keeps the lock unavailable.
@@ -88,7 +88,8 @@ impl Coordinator {
         let (holders, fan_out, by) = self.all_holders(name).await?;
         let holders: Vec<HolderInfo> = holders.into_iter().map(|(held, _)| held).collect();
         let held = holders.first().cloned();
-        let sharers = holders.into_iter().filter(|held| held.mode == HoldMode::Shared).collect();
+        let shared_holders =
+            holders.into_iter().filter(|held| held.mode == HoldMode::Shared).collect();
 
         let quorum = self.quorum();
         let mut votes = Vec::new();
@@ -103,7 +104,11 @@ impl Coordinator {
             }
         });
 
-        Ok(LockStatus { held, sharers, votes: self.addresses().cloned().zip(votes).collect() })
+        Ok(LockStatus {
+            held,
+            shared_holders,
+            votes: self.addresses().cloned().zip(votes).collect(),
+        })
     }
 
     /// Returns the IDs of the leases on `name`: one per shared holder, or at most one for an
@@ -145,7 +150,7 @@ impl Coordinator {
         let fan_out = self.inspect_all(name);
         let mut occupancy = fan_out.answer().await;
 
-        let is_exclusive = matches!(occupancy, LockOccupancy::Held { sharers: 0, .. });
+        let is_exclusive = matches!(occupancy, LockOccupancy::Held { shared_holders: 0, .. });
         if !is_exclusive && fan_out.with(|state| state.round.has_shared_holders()) {
             let (holders, is_confirmed) = self.shared_holders(name).await?;
             match occupancy {
@@ -165,8 +170,8 @@ impl Coordinator {
                 Err(self.no_quorum(self.explain_new_nodes(replies)))
             }
             LockOccupancy::Free => Ok((Vec::new(), fan_out, Vec::new())),
-            LockOccupancy::Held { value, left_ms, by, sharers } => {
-                let holder = self.holder_info(name, &value, left_ms, sharers, started);
+            LockOccupancy::Held { value, left_ms, by, shared_holders } => {
+                let holder = self.holder_info(name, &value, left_ms, shared_holders, started);
                 Ok((vec![(holder, value)], fan_out, by))
             }
         }
@@ -183,8 +188,8 @@ impl Coordinator {
                 Err(self.no_quorum(fan_out.with(|state| state.round.report())))
             }
             LockOccupancy::Free => Ok(None),
-            LockOccupancy::Held { value, left_ms, sharers, .. } => {
-                Ok(Some(self.holder_info(name, &value, left_ms, sharers, started)))
+            LockOccupancy::Held { value, left_ms, shared_holders, .. } => {
+                Ok(Some(self.holder_info(name, &value, left_ms, shared_holders, started)))
             }
         }
     }
@@ -236,7 +241,7 @@ impl Coordinator {
         name: &LockName,
         value: &[u8],
         left_ms: Option<u64>,
-        sharers: u32,
+        shared_holders: u32,
         started: Instant,
     ) -> HolderInfo {
         let spent =
@@ -249,8 +254,8 @@ impl Coordinator {
 
         HolderInfo {
             lease: lease_id(value),
-            mode: if sharers > 0 { HoldMode::Shared } else { HoldMode::Exclusive },
-            sharers,
+            mode: if shared_holders > 0 { HoldMode::Shared } else { HoldMode::Exclusive },
+            shared_holders,
             revoked: LockValue::revoked_lease(value).is_some(),
             released: is_minimum_hold(value),
             owner: LockValue::public_label(value),

@@ -224,7 +224,7 @@ impl WatchState {
         let exclusive = (name.clone(), None);
         let shared = (name.clone(), Some(Arc::from(id)));
 
-        let event = match notification.what {
+        let event = match notification.kind {
             LockEventKind::Granted => {
                 self.end_leases(&name, HoldMode::Shared, now);
                 self.report_replaced_lease(&exclusive, id, ttl, now);
@@ -423,7 +423,7 @@ impl Coordinator {
             }
         }
 
-        let key = (name.clone(), notification.what, Arc::from(notification.lease));
+        let key = (name.clone(), notification.kind, Arc::from(notification.lease));
         let tally = state
             .tallies
             .entry(key.clone())
@@ -590,7 +590,7 @@ impl Coordinator {
             };
             let Ok(page) = self.list(&query).await else { break };
 
-            let exclusive = page.held.into_iter().filter(|held| held.sharers == 0);
+            let exclusive = page.held.into_iter().filter(|held| held.shared_holders == 0);
             found.extend(exclusive.map(|held| ((held.name, None), held.left)));
             after = page.next_after;
             if after.is_none() {
@@ -668,8 +668,8 @@ mod tests {
         assert!(received.try_recv().is_err());
     }
 
-    fn notification(what: LockEventKind, lease: &str) -> LockEvent<'_> {
-        LockEvent { what, lease, ms: 10_000, owner: "", key: "lock:a" }
+    fn notification(kind: LockEventKind, lease: &str) -> LockEvent<'_> {
+        LockEvent { kind, lease, ms: 10_000, owner: "", key: "lock:a" }
     }
 
     /// Returns the watch events for a sequence of quorum events, each with its time in seconds.

@@ -109,7 +109,7 @@ impl Coordinator {
         context: impl Into<LeaseRequestContext>,
     ) -> Result<LeaseStatus, NoQuorum> {
         let context = context.into();
-        let run = self.start(id, LeaseRequest::Renew(ttl), context.is_half);
+        let run = self.start(id, LeaseRequest::Renew(ttl), context.is_migrating);
         run.status(run.verdict().await, context.received)
     }
 

@@ -71,7 +71,7 @@ impl LeaseRequest<'_> {
             Self::Renew(ttl) => LeaseOperation::Renew(ttl),
             Self::Downgrade(ttl) => LeaseOperation::Downgrade(ttl),
             Self::Adopt(LeaseAdoption { new, ttl, .. }) => {
-                let key = new.bundle.as_ref().and_then(|keys| keys.0.get(index));
+                let key = new.keys.as_ref().and_then(|keys| keys.0.get(index));
                 LeaseOperation::Adopt(*ttl, key.map_or(&new.value, |key| &key.value).clone())
             }
             Self::Revoke => LeaseOperation::Revoke,

@@ -48,7 +48,7 @@ pub struct RevokedLease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RevokeMode {
     /// Block renewals and let the lease expire.
-    RunsOut,
+    AtExpiry,
     /// Delete the lease immediately, although its holder might still rely on it.
     Now,
 }
@@ -125,7 +125,7 @@ async fn find_and_revoke(
             value,
             token: held.token,
             granted_at: UNIX_EPOCH,
-            bundle: None,
+            keys: None,
         };
         if !store.end_lease(&id, LeaseRequest::Revoke).await? {
             continue;
@@ -142,7 +142,7 @@ async fn find_and_revoke(
             owner: held.owner,
             left: held.left,
         };
-        if revoke_mode == RevokeMode::RunsOut {
+        if revoke_mode == RevokeMode::AtExpiry {
             return Ok(RevokeOutcome::Ending(revoked));
         }
 

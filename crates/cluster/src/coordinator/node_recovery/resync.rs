@@ -106,7 +106,7 @@ fn truncated_keys(locks: &[(Key, StoredLock)]) -> Vec<Key> {
     let mut truncated = Vec::new();
     for holders in locks.chunk_by(|one, other| one.0 == other.0) {
         let (key, stored) = &holders[0];
-        if holders.len() >= HOLDER_PAGE_SIZE && holders.len() < stored.sharers as usize {
+        if holders.len() >= HOLDER_PAGE_SIZE && holders.len() < stored.shared_holders as usize {
             truncated.push(key.clone());
         }
     }
@@ -253,7 +253,10 @@ impl<'a> Resync<'a> {
             env.sleep_until(env.now() + RESUME_INTERVAL).await;
             outcome = step().await;
             // Check after the step, whose reply may be the first one from a restarted node.
-            if membership.admission(self.recovering.node, &self.recovering.mark, None).is_none() {
+            if membership
+                .admission(self.recovering.node, &self.recovering.recovery_id, None)
+                .is_none()
+            {
                 return Err(RecoveryError::RecoverySuperseded(RecoverySuperseded));
             }
         }
@@ -551,7 +554,7 @@ impl<'a> Resync<'a> {
         for (key, resync_op) in writes {
             let op = Operation::Resync {
                 key: key.clone(),
-                recovery_id: self.recovering.mark.clone(),
+                recovery_id: self.recovering.recovery_id.clone(),
                 resync_op: resync_op.clone(),
             };
             requests.push(self.recovery.ask(self.recovering.node, op));

@@ -395,7 +395,7 @@ impl CounterServerClient {
     }
 
     /// Returns a number that is greater than every token issued so far.
-    pub async fn above_all(&self) -> Result<u64, NodeErrorKind> {
+    pub async fn token_upper_bound(&self) -> Result<u64, NodeErrorKind> {
         self.blocks.next().await
     }
 

@@ -228,10 +228,10 @@ pub struct RoutingTable {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PrefixMigrationError {
     /// The prefix already belongs to the destination group, or is migrating to it.
-    IsThere,
+    AlreadyInGroup,
     /// Another migration is still running, and only one can run at a time. Contains the prefix that
     /// is migrating.
-    OnItsWay(Arc<str>),
+    OtherMigration(Arc<str>),
     /// The table already has the maximum number of prefixes.
     TooMany,
 }
@@ -379,10 +379,10 @@ impl RoutingTable {
     ) -> Result<Self, PrefixMigrationError> {
         let place = self.placement_of_prefix(prefix);
         if **place.destination() == *to && (self.has_prefix(prefix) || to == DEFAULT_GROUP) {
-            return Err(PrefixMigrationError::IsThere);
+            return Err(PrefixMigrationError::AlreadyInGroup);
         }
         if let Some((other, _)) = self.moving() {
-            return Err(PrefixMigrationError::OnItsWay(other.clone()));
+            return Err(PrefixMigrationError::OtherMigration(other.clone()));
         }
         if self.places.len() >= MAX_PREFIXES && !self.places.contains_key(prefix) {
             return Err(PrefixMigrationError::TooMany);

@@ -93,8 +93,8 @@ impl MembershipView {
         for node in displacing {
             let has_ignored_id = (0..self.nodes.len())
                 .any(|other| self.nodes[node].recorded_id(other) > self.incarnations.latest(other));
-            if has_ignored_id && let Some(joining) = self.recovery_of(node) {
-                self.nodes[node].displacement.invalid_recovery = Some(joining.mark.clone());
+            if has_ignored_id && let Some(recovery) = self.recovery_of(node) {
+                self.nodes[node].displacement.invalid_recovery = Some(recovery.recovery_id.clone());
             }
         }
     }
@@ -168,7 +168,7 @@ impl MembershipView {
         let intact: Vec<_> = self
             .records()
             .filter(|(node, record)| {
-                record.joining.is_none() && !self.may_have_lost_data(*node, record)
+                record.recovery.is_none() && !self.may_have_lost_data(*node, record)
             })
             .collect();
 
@@ -248,7 +248,7 @@ impl MembershipView {
             return true;
         }
 
-        let recovery_id = self.recovery_of(node).map(|joining| &joining.mark);
+        let recovery_id = self.recovery_of(node).map(|recovery| &recovery.recovery_id);
         self.can_resync(node)
             || self.members().any(|witness| self.shows_expiry(witness))
             || self.nodes[node].recovery.confirmed_id() == recovery_id
@@ -265,7 +265,7 @@ impl MembershipView {
     /// Returns whether the node's recovery began while another server was in use.
     pub(in crate::membership) fn must_restart_recovery(&self, node: NodeIndex) -> bool {
         let invalid = self.nodes[node].displacement.invalid_recovery.as_ref();
-        self.recovery_of(node).is_some_and(|joining| Some(&joining.mark) == invalid)
+        self.recovery_of(node).is_some_and(|recovery| Some(&recovery.recovery_id) == invalid)
     }
 
     /// Returns the record that keeps a server blocked, once its rival is known to run beside it.
@@ -282,13 +282,13 @@ impl MembershipView {
 
         let mut new = self.recovery_record(node, RecoveryReason::Restarted, random);
         new.run_id = BLOCKED.into();
-        if let Some(joining) = &mut new.joining {
-            joining.since_ms = NOT_STARTED_MS;
+        if let Some(recovery) = &mut new.recovery {
+            recovery.since_ms = NOT_STARTED_MS;
         }
 
         // A new incarnation ID would end the votes of the server in use.
         let unused = std::mem::take(&mut new.id);
-        for id in &mut new.seats {
+        for id in &mut new.incarnations {
             if *id == unused {
                 *id = self.incarnations.latest(node);
             }

@@ -41,7 +41,7 @@ impl Identity {
 
         // A recovery stores the hostname one round trip after the record, unless it is cut off.
         let is_interrupted = reading.text.is_empty()
-            && reading.record.as_ref().is_some_and(|record| record.joining.is_some());
+            && reading.record.as_ref().is_some_and(|record| record.recovery.is_some());
         let leads_elsewhere =
             current.endpoint != reading.endpoint && current.run_id != reading.run_id;
 

@@ -103,13 +103,13 @@ impl ServerIdentity {
 /// Returns the server's record if that record lets it vote in some cluster.
 fn voting_record(reading: &IdentityReading) -> Option<&MembershipRecord> {
     let record = reading.record.as_ref();
-    record.filter(|record| record.joining.is_none() && record.run_id == reading.run_id)
+    record.filter(|record| record.recovery.is_none() && record.run_id == reading.run_id)
 }
 
 /// Returns whether `record` contains one of `ids`. Incarnation IDs are random, so that shows that
 /// both are from one cluster.
 pub(super) fn shares_incarnation(record: &MembershipRecord, ids: &[IncarnationId]) -> bool {
-    record.seats.iter().any(|id| *id != IncarnationId::NONE && ids.contains(id))
+    record.incarnations.iter().any(|id| *id != IncarnationId::NONE && ids.contains(id))
 }
 
 /// The facts about the nodes that the identity checks depend on.
@@ -263,8 +263,9 @@ impl Identity {
     /// Returns whether `nodes` are a majority of the configured list, or of a list that a server
     /// with `id` stores.
     fn is_majority(&self, nodes: &[NodeIndex], id: Option<ClusterId>, names: &[Arc<str>]) -> bool {
-        let stored =
-            self.records_with(id).flat_map(|record| [&record.nodes[..], &record.before[..]]);
+        let stored = self
+            .records_with(id)
+            .flat_map(|record| [&record.nodes[..], &record.previous_nodes[..]]);
         stored.chain([names]).any(|list| {
             let listed = nodes.iter().filter(|node| list.contains(&names[**node]));
             2 * listed.count() > list.len()
@@ -304,10 +305,10 @@ impl Identity {
     }
 
     fn can_get_quorum(&self, id: ClusterId, names: &[Arc<str>]) -> bool {
-        let joining = self
+        let recovery = self
             .readings_with(None)
             .filter(|(node, reading)| self.may_join(id, &names[*node], reading));
-        let nodes = joining.chain(self.readings_with(Some(id))).map(|(node, _)| node);
+        let nodes = recovery.chain(self.readings_with(Some(id))).map(|(node, _)| node);
         self.is_majority(&Vec::from_iter(nodes), Some(id), names)
     }
 
@@ -315,7 +316,7 @@ impl Identity {
     fn may_join(&self, id: ClusterId, name: &str, reading: &IdentityReading) -> bool {
         let Some(record) = voting_record(reading) else { return true };
         self.records_with(Some(id)).any(|known| {
-            shares_incarnation(record, &known.seats)
+            shares_incarnation(record, &known.incarnations)
                 || known.incarnation_of(name) == Some(record.id)
         })
     }
@@ -389,7 +390,7 @@ impl Identity {
         let is_recovered = self.accepted_endpoint(node).is_some_and(|endpoint| {
             *endpoint == reading.endpoint || self.readings_with(self.cluster_id).next().is_none()
         });
-        let known = self.records_with(self.cluster_id).map(|known| &known.seats[..]);
+        let known = self.records_with(self.cluster_id).map(|known| &known.incarnations[..]);
         let is_related = known.chain([latest]).any(|ids| shares_incarnation(record, ids));
 
         record.id != IncarnationId::NONE && !is_recovered && !is_related

@@ -76,7 +76,7 @@ impl MembershipView {
             return self.is_stored_on_quorum(self.lists.names());
         }
 
-        let ready = self.nodes_matching(present, NodeListMatch::Follows);
+        let ready = self.nodes_matching(present, NodeListMatch::Next);
         let candidates = ready.iter().filter(|other| {
             self.nodes[*other].is_reachable() && (next.includes(*other) || may_write_removed)
         });
@@ -115,14 +115,14 @@ impl MembershipView {
             record.nodes.len().is_multiple_of(2)
                 && record.listed_ms != 0
                 && record.nodes.contains(&self.cluster.nodes[*node])
-                && self.match_node_list(*node, record) == NodeListMatch::Follows
+                && self.match_node_list(*node, record) == NodeListMatch::Next
         })?;
 
         // The proxy that began the change has done the handoff.
         let names = self.lists.names();
         let has_begun = self.records().any(|(_, record)| {
             reconfiguration::is_same(names, &record.nodes)
-                && reconfiguration::is_same(&record.before, &stored.nodes)
+                && reconfiguration::is_same(&record.previous_nodes, &stored.nodes)
         });
         if has_begun || self.is_stored_on_quorum(names) {
             return None;
@@ -173,7 +173,7 @@ impl MembershipView {
     }
 
     fn proof_from_record(&mut self, node: NodeIndex) -> Option<MembershipProof> {
-        Some(MembershipProof { names: self.recorded_incarnations(node)?, block_end: 0 })
+        Some(MembershipProof { incarnations: self.recorded_incarnations(node)?, block_end: 0 })
     }
 
     /// Records that the fencing counters have been copied to a quorum, so the node list may change.

@@ -50,7 +50,7 @@ impl MembershipView {
     /// Returns whether the node has joined the cluster and has lost no data since.
     pub(in crate::membership) fn is_intact(&self, node: NodeIndex) -> bool {
         self.record(node).is_some_and(|record| {
-            record.joining.is_none()
+            record.recovery.is_none()
                 && record.id >= self.incarnations.latest(node)
                 && !self.may_have_lost_data(node, record)
         })

@@ -76,12 +76,12 @@ impl MembershipView {
     /// with its configured list.
     fn recovers_under_other_list(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
         let names = self.lists.names();
-        record.joining.is_some()
-            && self.match_node_list(node, record) == NodeListMatch::Follows
+        record.recovery.is_some()
+            && self.match_node_list(node, record) == NodeListMatch::Next
             && self.list_age_ms(node, record) >= self.youngest_age_ms(names)
             && self
                 .records()
-                .any(|(_, other)| other.joining.is_none() && is_same(names, &other.nodes))
+                .any(|(_, other)| other.recovery.is_none() && is_same(names, &other.nodes))
     }
 
     /// Returns the membership record to write to a node that is not in the node list, or `None` if
@@ -117,7 +117,7 @@ impl MembershipView {
         if let Some(previous) = self.lists.previous() {
             let is_due = is_same(&previous.names, &record.nodes)
                 && self.is_intact(node)
-                && self.match_node_list(node, record) == NodeListMatch::Follows
+                && self.match_node_list(node, record) == NodeListMatch::Next
                 && self.may_replace_list(node, record);
             return if is_due { Some(self.updated_record(node, record)) } else { None };
         }
@@ -134,9 +134,9 @@ impl MembershipView {
         let new = self.recovery_record(node, RecoveryReason::Missing, || 0);
         MembershipRecord {
             run_id: STANDBY.into(),
-            joining: None,
+            recovery: None,
             id: IncarnationId::NONE,
-            seats: vec![IncarnationId::NONE; new.nodes.len()],
+            incarnations: vec![IncarnationId::NONE; new.nodes.len()],
             replid: "".into(),
             // Keep the stored time, because the computed one varies with the clock readings.
             listed_ms: stored.map_or(new.listed_ms, |record| record.listed_ms),

@@ -64,7 +64,7 @@ impl ReplicationReport {
             continues_history = true;
         }
 
-        let was_voting = *record.run_id != *EVICTED && record.joining.is_none();
+        let was_voting = *record.run_id != *EVICTED && record.recovery.is_none();
         self.is_primary && self.run_id != record.run_id && was_voting && continues_history
     }
 
@@ -187,7 +187,7 @@ impl MembershipView {
         let moved = text
             .replacen(&format!(" run_id={}", record.run_id), &format!(" run_id={}", new.run_id), 1)
             .replacen(&format!(" replid={}", record.replid), &format!(" replid={}", new.replid), 1);
-        Ok(MembershipRecordChange { expected: text.into(), new: moved.into(), lift: None })
+        Ok(MembershipRecordChange { expected: text.into(), new: moved.into(), block_end: None })
     }
 
     fn has_voted_recently(
@@ -215,7 +215,7 @@ impl MembershipView {
 
         let has_no_step = [old, new]
             .into_iter()
-            .all(|sample| self.clock(node).clone().add_sample(sample) == ClockCheckResult::Runs);
+            .all(|sample| self.clock(node).clone().add_sample(sample) == ClockCheckResult::Steady);
         let is_precise = new.received.saturating_sub(new.sent) <= MAX_ROUND_TRIP;
         has_no_step && is_precise
     }

@@ -105,7 +105,7 @@ impl MembershipView {
         let may_return_with_data = match blocker {
             // Such a node can return with locks, or with a vote that joins those of the empty nodes.
             ResumptionBlocker::Unreachable
-            | ResumptionBlocker::Status(VoteStatus::Standby(_) | VoteStatus::Foreign(_)) => {
+            | ResumptionBlocker::Status(VoteStatus::Standby(_) | VoteStatus::Unfit(_)) => {
                 !mutant!("command-passes-over-an-unreachable-node")
             }
             ResumptionBlocker::OldServer(_) | ResumptionBlocker::Status(_) => !lacks_locks(node),
@@ -156,7 +156,7 @@ impl MembershipView {
         for (node, known) in self.nodes.iter_mut().enumerate() {
             let chosen = plan.0.iter().find(|(other, _)| *other == node);
             known.recovery.end_quarantine(chosen.map(|(_, recovery)| EndedQuarantine {
-                recovery_id: recovery.mark.clone(),
+                recovery_id: recovery.recovery_id.clone(),
                 deadline,
                 regular_end_ms: recovery.since_ms.saturating_add(quarantine_ms),
             }));
@@ -169,7 +169,7 @@ impl MembershipView {
         if mutant!("command-covers-later-losses") {
             return ended_id.is_some() && self.recovery_of(node).is_some();
         }
-        self.recovery_of(node).is_some_and(|recovery| ended_id == Some(&recovery.mark))
+        self.recovery_of(node).is_some_and(|recovery| ended_id == Some(&recovery.recovery_id))
     }
 
     /// Returns whether an operator's command lets the node start its resumption now.

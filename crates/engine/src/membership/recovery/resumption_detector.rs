@@ -103,8 +103,8 @@ impl ResumptionDetector {
         let mut possible_sources = NodeSet::default();
         for node in view.members() {
             if let Some(record) = view.nodes[node].live_record()
-                && let Some(recovery) = &record.joining
-                && recovery.because != RecoveryReason::Clock
+                && let Some(recovery) = &record.recovery
+                && recovery.reason != RecoveryReason::Clock
             {
                 incarnations.push((node, record.id));
                 ends_ms.push((node, recovery.since_ms.saturating_add(view.quarantine_ms())));
@@ -134,7 +134,7 @@ impl ResumptionDetector {
 
     fn observe_recovery(&mut self, view: &MembershipView, node: NodeIndex) {
         let Some(record) = view.record(node) else { return };
-        let Some(recovery) = &record.joining else { return };
+        let Some(recovery) = &record.recovery else { return };
 
         if recovery.ahead_ms.is_some() {
             // The recovery from a clock step keeps the incarnation.
@@ -144,7 +144,7 @@ impl ResumptionDetector {
 
         // An empty node looks new, unless a voter has listed an earlier incarnation of it.
         let was_listed = view.incarnations.has_earlier(node, record.id);
-        if was_listed || recovery.because != RecoveryReason::Missing {
+        if was_listed || recovery.reason != RecoveryReason::Missing {
             self.used.entry(node).or_insert(IncarnationId::NONE);
         }
     }

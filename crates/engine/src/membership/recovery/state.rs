@@ -50,8 +50,8 @@ struct RunningRecovery {
 
 /// Returns the recovery ID and the last heartbeat in the text of a membership record.
 fn parse_heartbeat(text: &str) -> Option<(Arc<str>, u64)> {
-    let joining = MembershipRecord::parse(text)?.joining?;
-    Some((joining.mark, joining.seen_ms))
+    let recovery = MembershipRecord::parse(text)?.recovery?;
+    Some((recovery.recovery_id, recovery.seen_ms))
 }
 
 impl RecoveryState {
@@ -69,21 +69,21 @@ impl RecoveryState {
     }
 
     /// Decides whether this proxy runs the recovery `joining`, which is part of the record `text`.
-    pub(in crate::membership) fn on_read(&mut self, joining: &RecordedRecovery, text: &str) {
-        self.running.was_empty |= joining.because == RecoveryReason::Missing;
+    pub(in crate::membership) fn on_read(&mut self, recovery: &RecordedRecovery, text: &str) {
+        self.running.was_empty |= recovery.reason == RecoveryReason::Missing;
 
         let is_own_write = self.last_written.as_deref().map(without_tag) == Some(without_tag(text));
-        if is_own_write || (self.is_owned(joining) && !self.is_taken_over(joining)) {
-            self.running.owned_id = Some(joining.mark.clone());
+        if is_own_write || (self.is_owned(recovery) && !self.is_taken_over(recovery)) {
+            self.running.owned_id = Some(recovery.recovery_id.clone());
         } else {
             self.disown();
         }
     }
 
     /// Returns whether another proxy has written a later heartbeat than this one.
-    fn is_taken_over(&self, joining: &RecordedRecovery) -> bool {
+    fn is_taken_over(&self, recovery: &RecordedRecovery) -> bool {
         let own = self.last_written.as_deref().and_then(parse_heartbeat);
-        own.is_none_or(|(_, seen_ms)| seen_ms < joining.seen_ms)
+        own.is_none_or(|(_, seen_ms)| seen_ms < recovery.seen_ms)
     }
 
     pub(super) fn on_progress(&mut self, locks_read: u64) {
@@ -117,8 +117,8 @@ impl RecoveryState {
         self.ended.as_ref()
     }
 
-    pub(in crate::membership) fn is_owned(&self, joining: &RecordedRecovery) -> bool {
-        self.running.owned_id.as_ref() == Some(&joining.mark)
+    pub(in crate::membership) fn is_owned(&self, recovery: &RecordedRecovery) -> bool {
+        self.running.owned_id.as_ref() == Some(&recovery.recovery_id)
     }
 
     pub(in crate::membership) fn confirmed_id(&self) -> Option<&Arc<str>> {

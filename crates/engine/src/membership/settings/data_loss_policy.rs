@@ -191,10 +191,10 @@ impl MembershipView {
     }
 
     /// Remembers the recovery `joining` if `resume` would shorten its wait after a clock step.
-    pub(in crate::membership) fn learn_clock_step(&mut self, joining: &RecordedRecovery) {
-        let is_long = joining.ahead_ms.is_some_and(|ms| ms > MAX_CLOCK_STEP_WAIT_MS);
+    pub(in crate::membership) fn learn_clock_step(&mut self, recovery: &RecordedRecovery) {
+        let is_long = recovery.ahead_ms.is_some_and(|ms| ms > MAX_CLOCK_STEP_WAIT_MS);
         if is_long && self.has_one_node() {
-            self.last_long_clock_step = Some(joining.since_ms);
+            self.last_long_clock_step = Some(recovery.since_ms);
         }
     }
 
@@ -209,7 +209,7 @@ impl MembershipView {
     fn awaits_routing_table(&self, node: NodeIndex) -> bool {
         let group = &self.cluster.group;
         let lacks_table =
-            group.name.is_empty() && !group.first.is_empty() && self.routes.is_empty();
+            group.name.is_empty() && !group.initial_routes.is_empty() && self.routes.is_empty();
 
         let waited_ms = self.incarnation_age_ms(node);
         lacks_table && !self.others_have_no_table && waited_ms < TABLE_RESTORE_TIMEOUT_MS

@@ -18,7 +18,7 @@ pub struct NodeGroupConfig {
     /// The group's name. Empty for the default group.
     pub name: Arc<str>,
     /// The initial routing table of a new cluster.
-    pub first: Arc<RoutingTable>,
+    pub initial_routes: Arc<RoutingTable>,
     /// The prefix of all lock keys on the nodes.
     pub key_prefix: Arc<str>,
 }
@@ -134,11 +134,11 @@ impl MembershipView {
     /// Returns how long a reachable node has been recovering from data loss, as of its last reply.
     fn recovery_age_ms(&self, node: NodeIndex) -> Option<u64> {
         let known = &self.nodes[node];
-        let joining = self.recovery_of(node)?;
-        if joining.ahead_ms.is_some() || !known.is_reachable() {
+        let recovery = self.recovery_of(node)?;
+        if recovery.ahead_ms.is_some() || !known.is_reachable() {
             return None;
         }
-        Some(known.node_ms().saturating_sub(joining.since_ms))
+        Some(known.node_ms().saturating_sub(recovery.since_ms))
     }
 
     /// Prepares a compare-and-swap that replaces the routing table `present` with `next`.
@@ -163,7 +163,7 @@ impl MembershipView {
         let change = MembershipRecordChange {
             expected: known.connection().text.clone(),
             new: self.record_text(node, &new),
-            lift: None,
+            block_end: None,
         };
         Some((node, change))
     }

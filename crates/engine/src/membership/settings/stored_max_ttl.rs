@@ -35,7 +35,10 @@ impl MembershipView {
         self.records().filter(|(node, record)| {
             self.previous_quorum().is_some_and(|previous| previous.includes(*node))
                 || (self.list_quorum().includes(*node)
-                    && !matches!(self.match_node_list(*node, record), NodeListMatch::Not(_)))
+                    && !matches!(
+                        self.match_node_list(*node, record),
+                        NodeListMatch::Incompatible(_)
+                    ))
         })
     }
 
@@ -87,7 +90,7 @@ impl MembershipView {
         node: NodeIndex,
         record: &MembershipRecord,
     ) -> u64 {
-        if record.joining.is_some() {
+        if record.recovery.is_some() {
             return record.max_ttl_ms.max(self.settings.stored_max_ttl_ms());
         }
         if !self.all_can_record() {

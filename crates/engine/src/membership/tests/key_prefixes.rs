@@ -8,7 +8,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 fn proxy(prefix: &str, earlier: &TestCluster) -> TestCluster {
     let group = NodeGroupConfig { key_prefix: prefix.into(), ..NodeGroupConfig::default() };
     let world = TestCluster::of(
-        ClusterConfig { group, teaches: !prefix.is_empty(), ..cluster(&NAMES) },
+        ClusterConfig { group, can_resync: !prefix.is_empty(), ..cluster(&NAMES) },
         "",
     );
     TestCluster { texts: earlier.texts.clone(), clocks_us: earlier.clocks_us.clone(), ..world }
@@ -50,7 +50,7 @@ fn an_empty_prefix_of_another_proxy_rules_out_a_resync() {
     assert_eq!(world.actions(), []);
     world.advance(quarantine());
     world.settle();
-    assert_eq!(world.actions(), [(0, RecoveryAction::Counters)]);
+    assert_eq!(world.actions(), [(0, RecoveryAction::RestoreCounters)]);
 }
 
 #[test]

@@ -68,11 +68,11 @@ fn with_lowered_max_ttl() -> TestCluster {
     let mut record = MembershipRecord::parse(&format_1_record(RUN)).unwrap();
     record.listed_ms = world.clocks_us[0] / 1_000 - 5 * LOWERED_TTL_MS;
     record.nodes.pop();
-    record.seats.pop();
+    record.incarnations.pop();
 
     let standby = MembershipRecord { run_id: STANDBY.into(), ..record.clone() };
-    let before = cluster(&NAMES).nodes;
-    let member = MembershipRecord { max_ttl_ms: LOWERED_TTL_MS, before, ..record };
+    let previous_nodes = cluster(&NAMES).nodes;
+    let member = MembershipRecord { max_ttl_ms: LOWERED_TTL_MS, previous_nodes, ..record };
     world.texts.fill(member.to_string());
     world.texts[4] = standby.to_string();
 

@@ -47,7 +47,7 @@ impl Failover {
     }
 
     fn may_rejoin(&self) -> bool {
-        self.world.actions().contains(&(0, RecoveryAction::Counters))
+        self.world.actions().contains(&(0, RecoveryAction::RestoreCounters))
     }
 
     fn awaits_old_server(&self) -> bool {
@@ -133,7 +133,7 @@ fn a_confirmation_does_not_apply_to_the_next_failover() {
 fn a_restart_with_the_record_does_not_end_the_delay() {
     for (nodes, reachable) in [(1, 1), (3, 2)] {
         let mut failover = Failover::new(nodes, reachable);
-        let start_ms = |failover: &Failover| failover.world.record(0).joining.unwrap().since_ms;
+        let start_ms = |failover: &Failover| failover.world.record(0).recovery.unwrap().since_ms;
         let (before_ms, id) = (start_ms(&failover), failover.world.record(0).id);
         failover.world.members.on_connected(
             0,

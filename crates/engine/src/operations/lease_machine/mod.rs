@@ -237,7 +237,7 @@ impl KeyStateMachine {
             match &reply {
                 Reply::Absent => self.missing.extend(node_us.map(|node_us| (node, node_us))),
                 Reply::Other(stored)
-                    if stored.sharers > 0
+                    if stored.shared_holders > 0
                         && stored.is(self.operation.new_value(&self.entry.value)) =>
                 {
                     // The node stores the lease as downgraded, and has extended it.

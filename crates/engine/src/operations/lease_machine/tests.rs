@@ -4,7 +4,7 @@ use crate::quorum::node_incarnation::KnownIncarnations;
 use crate::voting::reply::{NodeError, NodeErrorKind, StoredLock};
 
 const HELD: Reply = Reply::Held { left_ms: 900 };
-const RELEASED: Reply = Reply::Released { heard: Some(0) };
+const RELEASED: Reply = Reply::Released { subscribers: Some(0) };
 const DOWN: Reply =
     Reply::Unknown(NodeError { kind: NodeErrorKind::Silent, may_have_landed: false });
 const LOST_REPLY: Reply =
@@ -23,11 +23,11 @@ fn adopted() -> LockValue {
     value().adopted(AcquireAttemptId { request: 1, attempt: 1, try_number: 1 })
 }
 
-fn other(value: &LockValue, sharers: u32) -> Reply {
+fn other(value: &LockValue, shared_holders: u32) -> Reply {
     Reply::Other(StoredLock {
         value: Some(value.as_str().as_bytes().into()),
         left_ms: Some(500),
-        sharers,
+        shared_holders,
     })
 }
 
@@ -137,7 +137,8 @@ fn a_slow_node_is_skipped_only_after_the_quorum_and_can_still_complete_the_relea
 fn a_tombstone_does_not_count_after_a_releasing_node_has_lost_its_data() {
     let mut run = Run::new(release(), false);
     run.replies(LeaseOperationStep::Primary, [RELEASED, RELEASED, DOWN]);
-    let proof = Some(MembershipProof { names: KnownIncarnations::new([1, 0, 0]), block_end: 0 });
+    let proof =
+        Some(MembershipProof { incarnations: KnownIncarnations::new([1, 0, 0]), block_end: 0 });
     for node in 0..3 {
         run.0.record(
             LeaseOperationStep::Tombstone,

@@ -43,7 +43,7 @@ impl LockValuesByNode<'_> {
         }
 
         let mut holds = self.stored().filter_map(|(_, stored)| {
-            let lease = lease_of(stored).filter(|_| stored.sharers == 0)?;
+            let lease = lease_of(stored).filter(|_| stored.shared_holders == 0)?;
             (self.is_indexed(&lease) || stored.outlasts(longest_lease_ms)).then_some(lease)
         });
         // A quorum lacks a pruned hold.

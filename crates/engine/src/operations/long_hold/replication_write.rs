@@ -113,7 +113,7 @@ impl LockValuesByNode<'_> {
     /// Returns the node's lock and its value, unless it is shared or the value is not text.
     fn exclusive_value(&self, node: NodeIndex) -> Option<(&StoredLock, &str)> {
         let stored = self.nodes[node].as_ref()?.as_ref()?;
-        if stored.sharers > 0 {
+        if stored.shared_holders > 0 {
             return None;
         }
         Some((stored, text_of(stored)?))

@@ -55,12 +55,12 @@ fn read<'a>(index: &'a HoldIndex, nodes: &str) -> LockValuesByNode<'a> {
                     .map_or(90, |seconds| seconds.parse().unwrap())
                     * 1_000,
             ),
-            sharers: word.contains('s').into(),
+            shared_holders: word.contains('s').into(),
         });
         reading.record(
             node,
             stored,
-            Some(MembershipProof { names: KnownIncarnations::new([0; 5]), block_end: 0 }),
+            Some(MembershipProof { incarnations: KnownIncarnations::new([0; 5]), block_end: 0 }),
         );
     }
     reading
@@ -250,7 +250,7 @@ fn a_write_is_outdated_only_if_its_own_lease_has_changed() {
         let goal = DesiredHoldState { hold: reading.surviving_copy(), ..goal(&reading) };
         let NodeHoldUpdate::Store(write) = reading.step(1, &goal) else { panic!("{before}") };
         let value = Some(String::as_bytes(&found).into());
-        write.is_outdated(&StoredLock { value, left_ms: Some(0), sharers: 0 })
+        write.is_outdated(&StoredLock { value, left_ms: Some(0), shared_holders: 0 })
     };
 
     assert!(is_outdated("1a90 1a10 ?", String::new()));

@@ -27,7 +27,7 @@ pub enum LockOccupancy {
         by: Vec<NodeIndex>,
         /// The number of shared holders, or 0 for an exclusive lock. For a shared lock, `value` is
         /// the lease that expires last.
-        sharers: u32,
+        shared_holders: u32,
     },
     /// The lock is free: the replies rule out that any lease is stored on a quorum.
     Free,
@@ -39,7 +39,7 @@ pub enum LockOccupancy {
 impl LockOccupancy {
     /// Returns whether a quorum stores a lease that conflicts with a request in `mode`.
     pub fn blocks(&self, mode: HoldMode) -> bool {
-        matches!(self, Self::Held { sharers, .. } if *sharers == 0 || mode == HoldMode::Exclusive)
+        matches!(self, Self::Held { shared_holders, .. } if *shared_holders == 0 || mode == HoldMode::Exclusive)
     }
 }
 
@@ -111,8 +111,8 @@ impl LockHolderQuery {
     fn held_by(&self, candidate: HolderCandidate<'_>) -> Option<LockOccupancy> {
         let left_ms = self.quorum_value(candidate, |stored| stored.left_ms.unwrap_or(u64::MAX))?;
         let left_ms = if left_ms == u64::MAX { None } else { Some(left_ms) };
-        let sharers = self.quorum_value(candidate, |stored| stored.sharers.into())?;
-        let sharers = u32::try_from(sharers).unwrap_or(u32::MAX);
+        let shared_holders = self.quorum_value(candidate, |stored| stored.shared_holders.into())?;
+        let shared_holders = u32::try_from(shared_holders).unwrap_or(u32::MAX);
 
         let by: Vec<NodeIndex> =
             self.replies.voters(|reply| candidate.is_in(reply)).iter().collect();
@@ -120,7 +120,7 @@ impl LockHolderQuery {
 
         let values = by.iter().filter_map(|node| stored(&self.replies[*node])?.value.clone());
         let value = values.reduce(preferred_value)?;
-        Some(LockOccupancy::Held { value, left_ms, by, sharers })
+        Some(LockOccupancy::Held { value, left_ms, by, shared_holders })
     }
 
     /// Returns the highest `number` that a quorum's copies of `candidate` reach, or `None` if no
@@ -143,7 +143,7 @@ impl LockHolderQuery {
     /// If so, confirm the lock's state with a [`SharedHolderQuery`](super::SharedHolderQuery),
     /// because each reply names only one holder.
     pub fn has_shared_holders(&self) -> bool {
-        self.replies.replies().filter_map(stored).any(|stored| stored.sharers > 0)
+        self.replies.replies().filter_map(stored).any(|stored| stored.shared_holders > 0)
     }
 
     /// Returns the replies received so far, in node order. All are present once the lock's state
@@ -170,7 +170,7 @@ enum HolderCandidate<'a> {
 impl HolderCandidate<'_> {
     fn is_in(self, reply: &Option<Reply>) -> bool {
         stored(reply).is_some_and(|stored| match self {
-            Self::SharedHolders => stored.sharers > 0,
+            Self::SharedHolders => stored.shared_holders > 0,
             Self::Lease(value) => {
                 stored.value.as_deref().is_some_and(|other| LockValue::is_same_lease(value, other))
             }

@@ -142,9 +142,9 @@ impl SplitVoteRetries {
 ///
 /// A lock that is reserved for a writer that waits for the shared holders also counts.
 fn are_shared(one: &StoredLock, other: &StoredLock) -> bool {
-    [one, other]
-        .iter()
-        .all(|stored| stored.sharers > 0 || stored.value.as_deref().is_some_and(<[u8]>::is_empty))
+    [one, other].iter().all(|stored| {
+        stored.shared_holders > 0 || stored.value.as_deref().is_some_and(<[u8]>::is_empty)
+    })
 }
 
 fn may_be_one_holder(one: &StoredLock, other: &StoredLock) -> bool {
@@ -181,13 +181,16 @@ mod tests {
                 _ => Reply::Other(StoredLock {
                     value,
                     left_ms: Some(900),
-                    sharers: letter.is_ascii_digit().into(),
+                    shared_holders: letter.is_ascii_digit().into(),
                 }),
             };
             round.record(
                 node,
                 reply,
-                Some(MembershipProof { names: KnownIncarnations::new([0; 5]), block_end: 0 }),
+                Some(MembershipProof {
+                    incarnations: KnownIncarnations::new([0; 5]),
+                    block_end: 0,
+                }),
             );
         }
         round
@@ -231,17 +234,20 @@ mod tests {
 
     #[test]
     fn the_refusal_of_a_single_node_decides_nothing() {
-        let mut one_first = AcquireRound::one_first(Quorum::of(3).unwrap(), 0);
-        let refusal =
-            Reply::Other(StoredLock { value: Some(b"a"[..].into()), left_ms: None, sharers: 0 });
-        one_first.record(
+        let mut with_first_node = AcquireRound::with_first_node(Quorum::of(3).unwrap(), 0);
+        let refusal = Reply::Other(StoredLock {
+            value: Some(b"a"[..].into()),
+            left_ms: None,
+            shared_holders: 0,
+        });
+        with_first_node.record(
             0,
             refusal,
-            Some(MembershipProof { names: KnownIncarnations::new([0; 5]), block_end: 0 }),
+            Some(MembershipProof { incarnations: KnownIncarnations::new([0; 5]), block_end: 0 }),
         );
         let mut retries = SplitVoteRetries::default();
         retries.next(&round("aby"), Duration::ZERO, false);
-        assert_eq!(retries.next(&one_first, RETRY_TIMEOUT, false), RetryAll);
+        assert_eq!(retries.next(&with_first_node, RETRY_TIMEOUT, false), RetryAll);
     }
 
     #[test]

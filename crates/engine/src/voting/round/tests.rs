@@ -13,7 +13,7 @@ fn quorum(nodes: usize) -> Quorum {
 }
 
 fn stored(value: &str, left_ms: u64) -> StoredLock {
-    StoredLock { value: Some(value.as_bytes().into()), left_ms: Some(left_ms), sharers: 0 }
+    StoredLock { value: Some(value.as_bytes().into()), left_ms: Some(left_ms), shared_holders: 0 }
 }
 
 /// Returns the proof of a node that agrees with all others on the incarnation IDs.
@@ -351,7 +351,7 @@ fn a_survey_waits_for_all_and_sees_the_holder_of_a_quorum() {
             == Some(LockOccupancy::Held {
                 value: b"a".as_slice().into(),
                 left_ms: Some(50),
-                sharers: 0,
+                shared_holders: 0,
                 by: vec![0, 1, 3]
             })
     );
@@ -427,7 +427,7 @@ fn a_release_that_fails_twice_does_not_count_its_own_delete_as_a_denial() {
 #[test]
 fn one_node_is_asked_before_the_others() {
     let round = || {
-        let mut round = AcquireRound::one_first(quorum(5), 2);
+        let mut round = AcquireRound::with_first_node(quorum(5), 2);
         assert!(round.on_sending(2));
         round
     };
@@ -440,7 +440,7 @@ fn one_node_is_asked_before_the_others() {
 
     for first in [Reply::Yes, unknown(true), unknown(false)] {
         let mut going_on = round();
-        assert_eq!(going_on.replied(2, first.clone()), AcquireStep::AskTheOthers);
+        assert_eq!(going_on.replied(2, first.clone()), AcquireStep::AskRemaining);
         let needed = if first == Reply::Yes { [0, 1].as_slice() } else { &[0, 1, 3] };
         for node in needed {
             assert!(going_on.on_sending(*node));
@@ -464,7 +464,7 @@ fn one_node_is_asked_before_the_others() {
 #[test]
 fn votes_with_different_incarnation_ids_do_not_add_up() {
     let [before, after] = [[1, 1, 1, 1, 1], [2, 1, 1, 1, 1]]
-        .map(|names| MembershipProof { names: KnownIncarnations::new(names), block_end: 0 });
+        .map(|names| MembershipProof { incarnations: KnownIncarnations::new(names), block_end: 0 });
     let mut round = sent(5);
     assert_eq!(round.record(0, Reply::Yes, Some(before)), AcquireStep::Wait);
     assert_eq!(round.record(3, Reply::Yes, Some(after)), AcquireStep::Wait);
@@ -492,13 +492,13 @@ fn a_refusal_from_a_node_without_a_vote_is_not_contention() {
 #[test]
 fn a_stored_block_does_not_add_up_with_a_voter_that_has_restarted() {
     let vote = |incarnations: [u32; 3], block_end| {
-        Some(MembershipProof { names: KnownIncarnations::new(incarnations), block_end })
+        Some(MembershipProof { incarnations: KnownIncarnations::new(incarnations), block_end })
     };
     let mut round = sent(3);
     round.record(0, Reply::Yes, vote([1, 1, 1], 7));
     round.record(1, Reply::Yes, vote([1, 1, 1], 3));
     round.on_block_stored(1, 7, vote([2, 1, 1], 3));
-    assert_eq!(round.check_token(7), FencingTokenVerdict::Tell(vec![]));
+    assert_eq!(round.check_token(7), FencingTokenVerdict::StoreBlock(vec![]));
 }
 
 #[test]
@@ -511,23 +511,23 @@ fn a_token_is_valid_if_a_quorum_stores_its_block_and_no_voter_a_later_one() {
             .for_each(|(node, end)| _ = round.record(node, Reply::Yes, Some(knows(end))));
         round
     };
-    assert_eq!(granted([7, 7, 3]).check_token(7), FencingTokenVerdict::Good);
-    assert_eq!(granted([7, 9, 7]).check_token(7), FencingTokenVerdict::LeftBehind { later: 9 });
+    assert_eq!(granted([7, 7, 3]).check_token(7), FencingTokenVerdict::Valid);
+    assert_eq!(granted([7, 9, 7]).check_token(7), FencingTokenVerdict::Stale { later: 9 });
     let mut round = granted([3, 7, 3]);
-    assert_eq!(round.check_token(7), FencingTokenVerdict::Tell(vec![0, 2]));
+    assert_eq!(round.check_token(7), FencingTokenVerdict::StoreBlock(vec![0, 2]));
     round.on_block_stored(0, 7, None);
-    assert_eq!(round.check_token(7), FencingTokenVerdict::Tell(vec![2]));
+    assert_eq!(round.check_token(7), FencingTokenVerdict::StoreBlock(vec![2]));
     // Node 2 has restarted since its vote, so the vote no longer counts.
     let mut restarted = round;
     restarted.on_block_stored(
         2,
         7,
-        Some(MembershipProof { names: KnownIncarnations::new([0, 0, 5]), block_end: 7 }),
+        Some(MembershipProof { incarnations: KnownIncarnations::new([0, 0, 5]), block_end: 7 }),
     );
-    assert_eq!(restarted.check_token(7), FencingTokenVerdict::Tell(vec![]));
+    assert_eq!(restarted.check_token(7), FencingTokenVerdict::StoreBlock(vec![]));
     let mut round = granted([3, 7, 3]);
     round.on_block_stored(2, 7, Some(knows(7)));
-    assert_eq!(round.check_token(7), FencingTokenVerdict::Good);
+    assert_eq!(round.check_token(7), FencingTokenVerdict::Valid);
 }
 
 #[test]

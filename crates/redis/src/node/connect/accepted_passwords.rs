@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::password_reads;
-use crate::node::OpenError;
+use crate::node::LinkError;
 use crate::node::address::{Password, ServerAddress};
 use crate::node::pipeline::CommandTransport;
 use crate::node::wire::resp;
@@ -52,7 +52,7 @@ pub(super) async fn log_in<T, E, Attempt>(
     attempt: impl Fn(Option<Arc<str>>) -> Attempt,
 ) -> Result<T, E>
 where
-    E: From<OpenError> + Display,
+    E: From<LinkError> + Display,
     Attempt: Future<Output = Result<T, E>>,
 {
     let password = match &address.password {
@@ -65,7 +65,7 @@ where
         Some(Password::File(path)) => password_reads::read_promptly(path).await.map(Some),
     };
     let error = match &password {
-        Err(why) => E::from(OpenError::other(why.as_str())),
+        Err(why) => E::from(LinkError::other(why.as_str())),
         Ok(password) => match attempt(password.clone()).await {
             Err(error) => error,
             Ok(connection) => {

@@ -39,7 +39,7 @@ impl NodeCertificates {
         };
 
         let tls = Arc::new(NodeTls::fixed(loaded));
-        let node = RedisNode::for_address(address, Some(tls), timeout, false);
+        let node = RedisNode::new(address, Some(tls), timeout, false);
         // Only the handshake matters. The node's own link reports every failure.
         let attempt = || async {
             tokio::select! {

@@ -16,7 +16,7 @@ use crate::node::reserved_keys::PROBE_KEY;
 use crate::node::time_and_random::{Env as _, SystemEnv};
 use crate::node::wire::resp;
 use crate::node::wire::server_info::first_text;
-use crate::node::{Connection, ConnectionError, OpenError};
+use crate::node::{Connection, ConnectionError, LinkError};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -33,7 +33,7 @@ pub(super) async fn moved<Server: Connection + CommandTransport, Opening>(
     run_id: impl Fn() -> Option<Arc<str>>,
     open: impl Fn() -> Opening,
 ) where
-    Opening: Future<Output = Result<Server, OpenError>>,
+    Opening: Future<Output = Result<Server, LinkError>>,
 {
     loop {
         sleep(LOOKUP_INTERVAL).await;

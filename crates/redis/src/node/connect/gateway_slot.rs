@@ -12,7 +12,7 @@ use crate::node::reserved_keys::RECORD_KEY;
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::scripts::Scripts;
 use crate::node::wire::slot_commands::{SlotAccess, SlotCommandRewriter};
-use crate::node::{ConnectionError, OpenError};
+use crate::node::{ConnectionError, LinkError};
 
 /// The start of a slot claim, which ends with the slot number. This is a stored format.
 const CLAIM_PREFIX: &str = "redlockd/slot ";
@@ -76,7 +76,7 @@ impl GatewaySlot {
              expired, and delete the key {RECORD_KEY}. That loses their long holds and the markers \
              of their --once-per jobs"
         );
-        Err(OpenError::new(FailureCause::Explained, why).into())
+        Err(LinkError::new(FailureCause::Explained, why).into())
     }
 }
 

@@ -11,7 +11,7 @@ pub(super) mod discovered_primary;
 pub mod discovery;
 mod dns_watch;
 pub(super) mod gateway_slot;
-pub(crate) mod open_error;
+pub(crate) mod link_error;
 mod password_reads;
 mod platform;
 pub mod redis;

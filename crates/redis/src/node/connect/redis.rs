@@ -42,7 +42,7 @@ use crate::node::wire::resp::format_error;
 use crate::node::wire::scripts::Scripts;
 use crate::node::wire::secret_mask::SecretMask;
 use crate::node::{
-    Connection, ConnectionError, Node, OpenError, PubSubChannel, PubSubConnection, ServerInfo,
+    Connection, ConnectionError, LinkError, Node, PubSubChannel, PubSubConnection, ServerInfo,
 };
 
 /// The capacity of the buffer for unread pub/sub messages. A subscriber that overflows it loses
@@ -84,7 +84,7 @@ impl RedisNode {
     /// `tls` is required only for `rediss://` addresses. `is_lock_node` is false for the counter
     /// server.
     #[doc(hidden)]
-    pub fn for_address(
+    pub fn new(
         address: &ServerAddress,
         tls: Option<Arc<NodeTls>>,
         connect_timeout: Duration,
@@ -295,14 +295,14 @@ impl RedisNode {
 
     /// Opens a command connection like [`Node::connect`], but with a typed error.
     #[doc(hidden)]
-    pub fn open(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, OpenError>> {
+    pub fn open(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, LinkError>> {
         match &self.discovery {
             Some(discovery) => Box::pin(discovery.connect(self.endpoint.clone())),
             None => Box::pin(self.open_fixed()),
         }
     }
 
-    async fn open_fixed(&self) -> Result<Box<dyn Connection>, OpenError> {
+    async fn open_fixed(&self) -> Result<Box<dyn Connection>, LinkError> {
         let tcp = self.tcp_settings();
         let is_lock_node = self.is_lock_node;
         let settings = (self.address.clone(), self.tls.clone(), self.scripts.clone());
@@ -329,7 +329,7 @@ impl Node for RedisNode {
         self.discovery.is_none()
     }
 
-    fn explain_timeout(&self, timeout: OpenError) -> OpenError {
+    fn explain_timeout(&self, timeout: LinkError) -> LinkError {
         if let Location::Fixed(Transport::Tcp { host, .. }) = &self.address.location {
             return timeout.waiting_for(host);
         }

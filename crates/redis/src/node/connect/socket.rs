@@ -28,7 +28,7 @@ use crate::node::wire::scripts::Scripts;
 use crate::node::wire::secret_mask::SecretMask;
 use crate::node::wire::server_info::field;
 use crate::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, OpenError, Operation,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, LinkError, Operation,
     ServerInfo,
 };
 use crate::task::spawn_boxed;
@@ -61,10 +61,10 @@ impl RedisConnection {
         settings: TcpSettings,
         scripts: Arc<Scripts>,
         is_lock_node: bool,
-    ) -> Result<Self, OpenError> {
+    ) -> Result<Self, LinkError> {
         let tls = tls.map(|tls| address.adapt_tls(tls));
         let socket = stream::connect(address, tls, settings).await;
-        let (socket, peer) = socket.map_err(|error| OpenError::from_io(&error))?;
+        let (socket, peer) = socket.map_err(|error| LinkError::from_io(&error))?;
 
         let endpoint = address.with_database(peer.map_or(address.label(), |peer| peer.to_string()));
         Ok(Self {
@@ -81,7 +81,7 @@ impl RedisConnection {
         address: &ServerAddress,
         open: impl Fn() -> Opening + Send + 'static,
     ) where
-        Opening: Future<Output = Result<Self, OpenError>> + Send,
+        Opening: Future<Output = Result<Self, LinkError>> + Send,
     {
         let Location::Fixed(Transport::Tcp { host, .. }) = address.location.clone() else { return };
         let Some(peer) = self.peer else { return };
@@ -104,7 +104,7 @@ impl RedisConnection {
         address: &ServerAddress,
         scripts: Arc<Scripts>,
         is_lock_node: bool,
-    ) -> Result<Self, OpenError> {
+    ) -> Result<Self, LinkError> {
         let ended = CancellationToken::new();
         let slot = address.options.slot.map(|slot| GatewaySlot::new(slot, &scripts));
         let mut planner = PipelinePlanner::new(scripts, is_lock_node);
@@ -177,7 +177,7 @@ impl RedisConnection {
         &self,
         address: &ServerAddress,
         password: Option<Arc<str>>,
-    ) -> Result<Arc<str>, OpenError> {
+    ) -> Result<Arc<str>, LinkError> {
         self.state().secrets = SecretMask::new(password.clone());
 
         let password = password.as_deref();
@@ -200,7 +200,7 @@ impl RedisConnection {
             return Ok(password.unwrap_or_default().into());
         };
 
-        let mut refusal = OpenError::from_reply(&error);
+        let mut refusal = LinkError::from_reply(&error);
         if let Some(hint) = address.login_hint(password)
             && error.starts_with("WRONGPASS")
         {
@@ -448,7 +448,7 @@ mod tests {
             ),
             refusing
         );
-        let Err(OpenError { message: why, .. }) = opened else {
+        let Err(LinkError { message: why, .. }) = opened else {
             panic!("authentication should have failed")
         };
         assert!(why.contains("unknown command") && !why.contains("secret"), "{why}");

@@ -19,7 +19,7 @@ use super::stream::AsyncStream;
 use crate::node::pipeline::CommandTransport;
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::secret_mask::SecretMask;
-use crate::node::{ConnectionError, OpenError};
+use crate::node::{ConnectionError, LinkError};
 use crate::tls::nodes::describe_io_error;
 
 /// The buffer space that is reserved before each read.
@@ -60,7 +60,7 @@ impl CommandTransport for Arc<Mutex<SocketState>> {
         commands: usize,
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> Result<Vec<RespReply>, ConnectionError> {
-        let sequence = self.lock().begin(write).map_err(OpenError::other)?;
+        let sequence = self.lock().begin(write).map_err(LinkError::other)?;
         let mut cancel_guard = CloseOnCancel { state: self, finished: false };
         let mut answers = Vec::with_capacity(commands);
         let outcome =
@@ -76,7 +76,7 @@ impl CommandTransport for Arc<Mutex<SocketState>> {
                 answers
                     .into_iter()
                     .find_map(Result::err)
-                    .map_or(why.into(), |error| OpenError::from_reply(&error)),
+                    .map_or(why.into(), |error| LinkError::from_reply(&error)),
             )),
         }
     }

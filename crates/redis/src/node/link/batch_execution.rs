@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::operation_queue::{QueueEntry, Reachability};
 use super::{CallTimeoutState, NodeLink};
 use crate::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, OpenError, Operation,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, LinkError, Operation,
 };
 
 /// The interval between retries while a Redis server rejects every call with an error.
@@ -53,14 +53,14 @@ impl NodeLink {
         &self,
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), LinkError> {
         self.set_reach(Reachability::Suspended);
         loop {
             let probed_at = self.env.now();
             match self.bounded_call(connection, closed, &[]).await {
                 Err(ConnectionError::Closed(why)) => return Err(why),
                 // Even an error closes the breaker.
-                _ if self.env.now() - probed_at <= self.timing.call
+                _ if self.env.now() - probed_at <= self.timing.call_timeout
                     || self.is_needed(probed_at) =>
                 {
                     self.consecutive_timeouts.store(0, Ordering::Relaxed);
@@ -87,7 +87,7 @@ impl NodeLink {
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
         rejected: Vec<QueueEntry>,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), LinkError> {
         if !rejected.is_empty() {
             self.handle_rejected_call(connection, closed, rejected).await?;
         }
@@ -115,7 +115,7 @@ impl NodeLink {
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
         batch: Vec<QueueEntry>,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), LinkError> {
         match self.bounded_call(connection, closed, &[]).await {
             Ok(_) => {
                 let releases: Vec<QueueEntry> =
@@ -145,7 +145,7 @@ impl NodeLink {
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
         releases: Vec<QueueEntry>,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), LinkError> {
         let mut parts = vec![releases];
         while let Some(mut part) = parts.pop() {
             let ops: Vec<&Operation> = part.iter().map(|entry| &*entry.op).collect();
@@ -178,7 +178,7 @@ impl NodeLink {
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
         mut refused: ConnectionError,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), LinkError> {
         loop {
             self.set_reach(Reachability::Unfit(refused.to_string().into()));
             self.env.sleep_until(self.env.now() + REFUSAL_RETRY_INTERVAL).await;
@@ -297,7 +297,7 @@ impl NodeLink {
             }
             _ => None,
         });
-        let time = votes_within.chain([self.timing.call]).min();
+        let time = votes_within.chain([self.timing.call_timeout]).min();
         match (self.state().round_trip, time) {
             (Some(took), Some(time)) if MAX_ROUND_TRIPS * took <= time => {
                 BatchRoundTripLimit::RoundTrips

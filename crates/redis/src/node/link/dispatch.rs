@@ -18,7 +18,7 @@ use super::NodeLink;
 use super::concurrent_batches::{KeysInFlight, NetworkLatency};
 use super::operation_queue::{QueueEntry, Reachability};
 use crate::node::wire::script_args::MAX_BATCH;
-use crate::node::{BatchReplies, Connection, ConnectionError, OpenError};
+use crate::node::{BatchReplies, Connection, ConnectionError, LinkError};
 
 type CallResult = Result<BatchReplies, ConnectionError>;
 
@@ -50,7 +50,7 @@ struct UnfinishedBatches<'a> {
 
 impl NodeLink {
     /// Sends batches until the connection closes or must be replaced, and returns the reason.
-    pub(super) async fn serve(&self, connection: &dyn Connection) -> OpenError {
+    pub(super) async fn serve(&self, connection: &dyn Connection) -> LinkError {
         let mut open = UnfinishedBatches::default();
         let Err(why) = self.send_batches(connection, &mut open).await;
         self.is_distant.store(false, Ordering::Relaxed);
@@ -70,7 +70,7 @@ impl NodeLink {
         &'a self,
         connection: &'a dyn Connection,
         open: &mut UnfinishedBatches<'a>,
-    ) -> Result<Infallible, OpenError> {
+    ) -> Result<Infallible, LinkError> {
         let mut closed = connection.closed();
         if self.is_suspended() {
             self.probe_until_responsive(connection, &mut closed).await?;
@@ -149,7 +149,7 @@ impl NodeLink {
         index: usize,
         result: CallResult,
         now: Instant,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), LinkError> {
         let result = match result {
             Ok(replies) => Ok(replies),
             Err(ConnectionError::Server(error)) => Err(error),

@@ -19,7 +19,7 @@ use crate::node::membership::MembershipHandle;
 use crate::node::operation::Operation;
 use crate::node::wire::identity::{self, ConnectedServer};
 use crate::node::{
-    BatchReplies, Connection, ConnectionError, OpenError, ReplyMetadata, ServerInfo,
+    BatchReplies, Connection, ConnectionError, LinkError, ReplyMetadata, ServerInfo,
 };
 
 /// The shortest interval between two refreshes of the in-use entries. It is just below the default
@@ -72,9 +72,9 @@ impl NodeLink {
                 ConnectionError::Server(why) => Reachability::Unfit(why),
                 ConnectionError::Closed(why) => Reachability::Down(why),
             }),
-            () = self.env.sleep_until(self.env.now() + self.timing.connect) => {
-                let timeout = self.describe_timeout(self.timing.connect);
-                Err(Reachability::Down(OpenError::reply_timeout(timeout)))
+            () = self.env.sleep_until(self.env.now() + self.timing.connect_timeout) => {
+                let timeout = self.describe_timeout(self.timing.connect_timeout);
+                Err(Reachability::Down(LinkError::reply_timeout(timeout)))
             }
         }
     }
@@ -130,7 +130,7 @@ impl NodeLink {
         let is_proven = is_moved
             && probe.replication.was_replica
             && self.await_failover_proof(membership, connection, replies.record).await?;
-        let may_be_stale = record.joining.is_some() || (is_moved && !is_proven);
+        let may_be_stale = record.recovery.is_some() || (is_moved && !is_proven);
         self.withholds_renewals.store(may_be_stale, Ordering::Relaxed);
         Ok(())
     }
@@ -187,7 +187,7 @@ impl NodeLink {
         {
             let mut state = self.identity.state.lock();
             if state.refreshed_at.is_none_or(|at| now >= at + REFRESH_INTERVAL) {
-                update.in_use = membership.own_in_use_entries(self.timing.look);
+                update.in_use = membership.own_in_use_entries(self.timing.probe_interval);
                 state.refreshed_at = if update.in_use.is_empty() { None } else { Some(now) };
             }
             update.config_epoch = state.config_epoch;

@@ -70,33 +70,33 @@ const RECOVERY_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 pub struct LinkConfig {
     /// The timeout of one call. Its operations then have an unknown result, unless their quorum
     /// needs this node.
-    pub call: Duration,
+    pub call_timeout: Duration,
     /// The total timeout for connecting to the server and reading its identity and settings.
-    pub connect: Duration,
+    pub connect_timeout: Duration,
     /// How long a call may stay unanswered before the proxy closes the connection and reconnects.
-    pub replace: Duration,
+    pub reconnect_after: Duration,
     /// How long to keep a lock release queued while the node is unreachable. This is the maximum
     /// lease TTL, after which the key has expired anyway.
-    pub release_lives: Duration,
+    pub release_retention: Duration,
     /// The interval between periodic checks of the node's liveness, clock and cluster membership.
-    pub look: Duration,
+    pub probe_interval: Duration,
     /// The capacity of the node's operation queue. Lock releases may fill the queue to twice this
     /// size.
-    pub places: usize,
+    pub queue_capacity: usize,
 }
 
 impl LinkConfig {
     /// Builds the connection settings from the timeout of one call and the maximum lease TTL.
-    pub fn new(call: Duration, longest_ttl: Duration) -> Self {
+    pub fn new(call_timeout: Duration, longest_ttl: Duration) -> Self {
         let second = Duration::from_secs(1);
         Self {
-            call,
+            call_timeout,
             // TLS, the login and a discovery together take up to ten round trips.
-            connect: second.max(4 * call),
-            replace: second.max(4 * call),
-            release_lives: longest_ttl,
-            look: second,
-            places: QUEUE_CAPACITY,
+            connect_timeout: second.max(4 * call_timeout),
+            reconnect_after: second.max(4 * call_timeout),
+            release_retention: longest_ttl,
+            probe_interval: second,
+            queue_capacity: QUEUE_CAPACITY,
         }
     }
 }
@@ -142,7 +142,7 @@ pub trait LinkObserver: Send + Sync + 'static {
 #[derive(Clone, Debug)]
 pub struct LinkStatus {
     /// The state of the connection to the node.
-    pub reach: Reachability,
+    pub reachability: Reachability,
     /// The Redis server's identity and settings, or `None` if the proxy has never connected to it.
     ///
     /// They are read on each new connection.
@@ -163,7 +163,7 @@ pub struct LinkStatus {
     /// The number of successful replies that were ignored because the node was not allowed to vote.
     pub votes_lost: u64,
     /// The server's error message, if it currently rejects writes.
-    pub refuses: Option<Arc<str>>,
+    pub write_error: Option<Arc<str>>,
 }
 
 #[derive(Debug, Default)]
@@ -251,7 +251,7 @@ struct TokenCounterCheckHandler(MembershipHandle);
 impl ReplyHandler for TokenCounterCheckHandler {
     fn on_reply(&self, _: NodeIndex, reply: Reply, _: Option<ReplyMetadata>) {
         if let Reply::Absent | Reply::Other(_) = reply {
-            self.0.on_untouched(reply == Reply::Absent);
+            self.0.set_unused(reply == Reply::Absent);
         }
     }
 }
@@ -270,7 +270,7 @@ impl NodeLink {
         observer: Box<dyn LinkObserver>,
         membership: Option<MembershipHandle>,
     ) -> Self {
-        let queue = OperationQueue::new(index, timing.places, timing.release_lives);
+        let queue = OperationQueue::new(index, timing.queue_capacity, timing.release_retention);
         let change = Arc::new(MembershipUpdateHandler {
             in_flight: AtomicBool::new(false),
             membership: membership.clone(),
@@ -313,8 +313,10 @@ impl NodeLink {
     /// The proxy is subscribed only while clients are waiting for or watching locks.
     pub async fn run_subscription(&self, handler: &dyn MessageHandler) {
         // Opening takes five round trips, where a command connection can take two.
-        let timing =
-            SubscriptionTimeouts { connect: 3 * self.timing.connect, answer: self.timing.replace };
+        let timing = SubscriptionTimeouts {
+            connect: 3 * self.timing.connect_timeout,
+            answer: self.timing.reconnect_after,
+        };
         self.subscription.run(&*self.node, &*self.env, timing, handler).await;
     }
 
@@ -398,7 +400,7 @@ impl NodeLink {
             vote_status,
             clock,
             votes_lost: state.votes_lost,
-            reach: self.queue.reach(),
+            reachability: self.queue.reach(),
             probe: state
                 .probe
                 .clone()
@@ -407,7 +409,7 @@ impl NodeLink {
             queued: self.queue.len(),
             in_flight: state.in_flight,
             restarts: state.restarts,
-            refuses: self.writes.refused(),
+            write_error: self.writes.refused(),
         }
     }
 
@@ -481,7 +483,7 @@ impl NodeLink {
 
     /// Returns the interval between health checks of an idle node.
     pub fn probe_interval(&self) -> Duration {
-        self.timing.look
+        self.timing.probe_interval
     }
 
     /// Returns the lowest `max_ttl` setting stored on the group's nodes.
@@ -621,7 +623,9 @@ impl NodeLink {
 
         // A server that is out of memory still deletes keys.
         if self.writes.refused().is_none() || self.writes.is_full() {
-            for (release, posted_at) in self.refused_releases.take(now, self.timing.release_lives) {
+            for (release, posted_at) in
+                self.refused_releases.take(now, self.timing.release_retention)
+            {
                 self.queue.submit(release, Arc::new(DiscardReplyHandler), posted_at);
             }
         }
@@ -632,7 +636,7 @@ impl NodeLink {
         }
 
         let Some(membership) = &self.membership else {
-            return self.env.sleep_until(now + self.timing.look);
+            return self.env.sleep_until(now + self.timing.probe_interval);
         };
         self.queue.submit(
             Operation::Replication { key: RECORD_KEY.into() },
@@ -649,14 +653,15 @@ impl NodeLink {
 
         membership.review();
         self.queue_identity_check(now);
-        for op in self.announcer.due(now, self.timing.look, membership.settings_in_use()) {
+        for op in self.announcer.due(now, self.timing.probe_interval, membership.settings_in_use())
+        {
             self.queue.submit(op, Arc::new(DiscardReplyHandler), now);
         }
 
         let pause = if membership.has_recovering_nodes() {
-            self.timing.look.min(RECOVERY_PROBE_INTERVAL)
+            self.timing.probe_interval.min(RECOVERY_PROBE_INTERVAL)
         } else {
-            self.timing.look
+            self.timing.probe_interval
         };
         self.env.sleep_until(now + pause)
     }

@@ -12,7 +12,7 @@ use redlockd_engine::nodes::node_identity::EndpointStatus;
 use super::NodeLink;
 use super::operation_queue::Reachability;
 use crate::node::{
-    Connection, ConnectionError, DiscoveredPrimary, HashSlotProblem, OpenError, ServerInfo,
+    Connection, ConnectionError, DiscoveredPrimary, HashSlotProblem, LinkError, ServerInfo,
 };
 
 /// The number of connection attempts that can start while a reconnect hangs.
@@ -37,10 +37,10 @@ impl NodeLink {
                 opened.map_err(|error| Reachability::Down(error.into()))
             }
             Some(opened) = self.run_hedged_attempts(), if is_hedged => Ok(opened),
-            () = self.env.sleep_until(started + self.timing.connect) => {
-                let timeout = self.describe_timeout(self.timing.connect);
+            () = self.env.sleep_until(started + self.timing.connect_timeout) => {
+                let timeout = self.describe_timeout(self.timing.connect_timeout);
                 let message = format!("the Redis connection attempt timed out after {timeout}");
-                let error = OpenError::new(FailureCause::Timeout, message);
+                let error = LinkError::new(FailureCause::Timeout, message);
                 Err(Reachability::Down(self.node.explain_timeout(error)))
             }
         };
@@ -85,7 +85,7 @@ impl NodeLink {
     /// hangs, although a later one would reach the promoted replica.
     async fn run_hedged_attempts(&self) -> Option<ProbedConnection> {
         let started = self.env.now();
-        let interval = self.timing.connect / (MAX_HEDGED_ATTEMPTS + 1);
+        let interval = self.timing.connect_timeout / (MAX_HEDGED_ATTEMPTS + 1);
         let attempt = |number: u32| async move {
             self.env.sleep_until(started + number * interval).await;
             self.connect_and_probe().await

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::late_replies::LateReplyPolicy;
 use crate::node::pipeline::is_plain_set;
-use crate::node::{OpenError, Operation, ReplyMetadata};
+use crate::node::{LinkError, Operation, ReplyMetadata};
 
 /// The maximum number of lease releases queued for an unreachable node.
 ///
@@ -59,7 +59,7 @@ pub trait ReplyHandler: Send + Sync {
     /// nodes.
     ///
     /// Such a lock must be held in both groups.
-    fn is_half(&self) -> bool {
+    fn is_migrating(&self) -> bool {
         false
     }
 
@@ -73,9 +73,9 @@ pub trait ReplyHandler: Send + Sync {
 
     /// Handles a node's reply to an operation.
     ///
-    /// After a timeout it may be called a second time, with the late reply. `heard` is `None` if
+    /// After a timeout it may be called a second time, with the late reply. `metadata` is `None` if
     /// the operation is not known to have run.
-    fn on_reply(&self, node: NodeIndex, reply: Reply, heard: Option<ReplyMetadata>);
+    fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>);
 }
 
 /// A reply handler that discards the reply.
@@ -95,7 +95,7 @@ pub enum Reachability {
     /// their quorum needs this node.
     Silent,
     /// The node is not connected. Contains the last connection error.
-    Down(OpenError),
+    Down(LinkError),
     /// The server is reachable but must not be used. Contains the reason.
     Unfit(Arc<str>),
     /// The circuit breaker is open after repeated timeouts. Only health checks are sent.
@@ -181,7 +181,7 @@ impl OperationQueue {
     /// Creates a queue for up to `capacity` operations. Lock releases that cannot be sent are
     /// dropped after `release_ttl`.
     pub fn new(node: NodeIndex, capacity: usize, release_ttl: Duration) -> Self {
-        let reach = Reachability::Down(OpenError::new(FailureCause::Timeout, "not connected yet"));
+        let reach = Reachability::Down(LinkError::new(FailureCause::Timeout, "not connected yet"));
         Self {
             node,
             state: Mutex::new(OperationQueueState {
@@ -236,7 +236,7 @@ impl OperationQueue {
         let op = op.into();
         match self.try_reserve(self.capacity_for(&op)) {
             Some(permit) => self.enqueue(op, reply_to, permit, now, MAX_RELEASES_WHILE_DOWN),
-            None => self.refuse(&*reply_to, NodeErrorKind::MailboxFull),
+            None => self.refuse(&*reply_to, NodeErrorKind::QueueFull),
         }
     }
 
@@ -255,7 +255,7 @@ impl OperationQueue {
         let permit = self.try_reserve(self.capacity);
         let reserved = self.try_reserve(self.capacity);
         let Some((permit, reserved)) = permit.zip(reserved) else {
-            self.refuse(&*reply_to, NodeErrorKind::MailboxFull);
+            self.refuse(&*reply_to, NodeErrorKind::QueueFull);
             // A handover must still release the old lease when there is no room for the new one.
             if let (Some(release), Some(to)) = (op.release_of(), reply_to.for_release()) {
                 self.submit(release, to, now);
@@ -608,7 +608,7 @@ mod tests {
         let second = mailbox.submit_acquire(acquire(2), log.clone(), now);
         assert!(second.is_some());
         assert!(mailbox.submit_acquire(acquire(3), log.clone(), now).is_none());
-        let full = NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false };
+        let full = NodeError { kind: NodeErrorKind::QueueFull, may_have_landed: false };
         assert_eq!(*log.replies.lock(), [Reply::Unknown(full)]);
         mailbox.submit_reserved(reserved.unwrap(), release(1), log.clone(), now);
         assert_eq!(mailbox.len(), 3);
@@ -725,8 +725,8 @@ mod tests {
         fn for_release(&self) -> Option<Arc<dyn ReplyHandler>> {
             Some(self.releases.clone())
         }
-        fn on_reply(&self, node: NodeIndex, reply: Reply, heard: Option<ReplyMetadata>) {
-            self.waits.on_reply(node, reply, heard);
+        fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
+            self.waits.on_reply(node, reply, metadata);
         }
     }
 
@@ -748,12 +748,12 @@ mod tests {
         let _set = mailbox.submit_acquire(acquire(1), log.clone(), now).unwrap();
         mailbox.submit(release(5), log.clone(), now);
         assert!(log.replies.lock().is_empty(), "not refused");
-        let heir =
+        let recipient =
             Arc::new(HandoverHandler { waits: ReplyLog::default(), releases: Arc::default() });
-        assert!(mailbox.submit_acquire(hand_over(6, 7), heir.clone(), now).is_none());
+        assert!(mailbox.submit_acquire(hand_over(6, 7), recipient.clone(), now).is_none());
         let full =
-            Reply::Unknown(NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false });
-        assert_eq!(*heir.waits.replies.lock(), [full]);
+            Reply::Unknown(NodeError { kind: NodeErrorKind::QueueFull, may_have_landed: false });
+        assert_eq!(*recipient.waits.replies.lock(), [full]);
         let of_the_handover = hand_over(6, 7).release_of().unwrap();
         assert_eq!(ops(&mailbox.take(9)), [release(5), of_the_handover, acquire(1)]);
     }

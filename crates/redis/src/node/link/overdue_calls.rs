@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::late_replies::{GroupResponsiveness, LateReplyPolicy};
 use super::operation_queue::{QueueEntry, Reachability};
 use super::{CallTimeoutState, NodeLink, STALL_GRACE};
-use crate::node::{BatchReplies, ConnectionError, OpenError};
+use crate::node::{BatchReplies, ConnectionError, LinkError};
 
 /// How often per call timeout an overdue call checks which operations have waited long enough.
 const CHECKS_PER_TIMEOUT: u32 = 20;
@@ -26,7 +26,7 @@ impl NodeLink {
                 group: group.clone(),
                 node,
                 membership: link.membership.clone(),
-                call_timeout: link.timing.call,
+                call_timeout: link.timing.call_timeout,
             });
             link.publish_responsiveness();
         }
@@ -54,7 +54,7 @@ impl NodeLink {
         sent_at: Instant,
         on_timeout: impl Fn(),
     ) -> (CallTimeoutState, Result<BatchReplies, ConnectionError>) {
-        let mut deadline = sent_at + self.timing.call;
+        let mut deadline = sent_at + self.timing.call_timeout;
         let mut stage = CallTimeoutState::Fresh;
         let mut waiting = Vec::new();
 
@@ -79,13 +79,14 @@ impl NodeLink {
             }
             self.fail_unless_waiting(&mut waiting, now);
 
-            let replace_at = sent_at + self.timing.replace;
+            let replace_at = sent_at + self.timing.reconnect_after;
             if deadline == replace_at {
-                let timeout = self.describe_timeout(self.timing.replace);
-                let error = OpenError::reply_timeout(format_args!("{timeout}; reconnecting"));
+                let timeout = self.describe_timeout(self.timing.reconnect_after);
+                let error = LinkError::reply_timeout(format_args!("{timeout}; reconnecting"));
                 return (stage, Err(error.into()));
             }
-            deadline = replace_at.min(now + STALL_GRACE.max(self.timing.call / CHECKS_PER_TIMEOUT));
+            deadline = replace_at
+                .min(now + STALL_GRACE.max(self.timing.call_timeout / CHECKS_PER_TIMEOUT));
         }
     }
 
@@ -113,7 +114,7 @@ impl NodeLink {
     /// Fails the operations in `sent` and in the queue that wait no longer, and removes them.
     fn fail_unless_waiting(&self, sent: &mut Vec<&QueueEntry>, now: Instant) {
         for entry in sent.extract_if(.., |entry| !self.queue.waits_for_late_reply(entry, now)) {
-            self.fail_entry(entry, &NodeErrorKind::Timeout(self.timing.call), true);
+            self.fail_entry(entry, &NodeErrorKind::Timeout(self.timing.call_timeout), true);
         }
         if self.queue.reach() == Reachability::Silent {
             self.queue.set_reach(Reachability::Silent, now);

@@ -60,8 +60,9 @@ impl NodeLink {
         };
 
         for (entry, mut reply) in batch.iter().zip(replies.replies) {
-            if let Some(status) = eligibility.rejection_of(&entry.op, entry.reply_to.is_half()) {
-                if let VoteStatus::Elsewhere = status
+            if let Some(status) = eligibility.rejection_of(&entry.op, entry.reply_to.is_migrating())
+            {
+                if let VoteStatus::OtherGroup = status
                     && let Some(membership) = &self.membership
                 {
                     membership.on_routing_mismatch();
@@ -77,7 +78,7 @@ impl NodeLink {
                     self.refused_releases.keep(&entry.op, entry.posted_at, error);
                 }
             }
-            if let Reply::Released { heard: None } = &reply {
+            if let Reply::Released { subscribers: None } = &reply {
                 self.observer.on_error("not_published");
             }
 
@@ -93,7 +94,7 @@ impl NodeLink {
         let kind = NodeErrorKind::NoVote(status.clone());
         // A downgraded lease is confirmed with its value, so that the reply shows its mode.
         let confirms_downgraded = matches!(op, Operation::Renew { .. } | Operation::Adopt { .. })
-            && matches!(&reply, Reply::Other(stored) if stored.sharers > 0);
+            && matches!(&reply, Reply::Other(stored) if stored.shared_holders > 0);
 
         match reply {
             _ if confirms_downgraded => Reply::Unknown(NodeError { kind, may_have_landed: true }),
@@ -183,7 +184,7 @@ impl NodeLink {
         };
 
         if changed {
-            self.observer.on_vote_status(no_vote.unwrap_or(&VoteStatus::Votes));
+            self.observer.on_vote_status(no_vote.unwrap_or(&VoteStatus::Voting));
             self.publish_responsiveness();
         }
     }

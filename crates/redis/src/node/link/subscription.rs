@@ -33,7 +33,7 @@ pub trait MessageHandler: Send + Sync {
     fn on_silence(&self);
 
     /// Handles a connection failure. No messages arrive until the subscriptions are restored.
-    fn on_deaf(&self, why: &str);
+    fn on_disconnected(&self, why: &str);
 }
 
 /// The state of the proxy's pub/sub subscriptions on one node: the requested channels and the
@@ -115,7 +115,7 @@ impl Subscription {
             };
 
             self.state().subscribed.clear();
-            handler.on_deaf(&why.to_string());
+            handler.on_disconnected(&why.to_string());
             failures += 1;
             env.sleep_until(env.now() + RECONNECT_BACKOFF.delay(failures, env.random())).await;
         }

@@ -237,7 +237,7 @@ impl MembershipHandle {
     /// Records whether the node has never been used.
     ///
     /// A used node still stores fencing token counters from an earlier cluster.
-    pub fn on_untouched(&self, untouched: bool) {
+    pub fn set_unused(&self, untouched: bool) {
         self.membership
             .update_bootstrap_state(|members| members.on_node_counters(self.node, untouched));
     }

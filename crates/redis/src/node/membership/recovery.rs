@@ -29,7 +29,11 @@ impl SharedMembershipState {
     /// Returns whether a recovering node might be missing valid leases. See
     /// `MembershipView::may_lack_leases`.
     pub fn may_lack_leases(&self, recovering: &RecoveringNode, now: Instant) -> bool {
-        self.members().may_lack_leases(recovering.node, &recovering.mark, self.since_epoch(now))
+        self.members().may_lack_leases(
+            recovering.node,
+            &recovering.recovery_id,
+            self.since_epoch(now),
+        )
     }
 
     /// Returns the wait after a clock step. See `MembershipView::clock_step_wait_ms`.
@@ -76,7 +80,7 @@ impl SharedMembershipState {
         let mut has_changed = false;
         for node in members.quorum().members() {
             if let Some(vote) = members.vote(node) {
-                let current = (vote.names.get(node), members.last_long_clock_step());
+                let current = (vote.incarnations.get(node), members.last_long_clock_step());
                 has_changed |= seen.insert(node, current) != Some(current);
             }
         }
@@ -118,14 +122,14 @@ impl SharedMembershipState {
 
     /// Returns the membership update that lets a recovered node vote again.
     ///
-    /// `mark` is the ID of the recovery. Returns `None` if that is no longer the node's current
+    /// `recovery_id` is the ID of the recovery. Returns `None` if that is no longer the node's current
     /// recovery.
     pub fn admission(
         &self,
         node: NodeIndex,
-        mark: &str,
-        lift: Option<Arc<str>>,
+        recovery_id: &str,
+        block_end: Option<Arc<str>>,
     ) -> Option<MembershipRecordChange> {
-        self.members().admission_change(node, mark, lift)
+        self.members().admission_change(node, recovery_id, block_end)
     }
 }

@@ -48,12 +48,12 @@ impl VoteEligibility {
 
         let ttl = op.granted_ttl()?;
         if ttl.as_millis() > self.longest_ms {
-            return Some(&VoteStatus::Raising);
+            return Some(&VoteStatus::RaisingMaxTtl);
         }
         if let Some(served) = &self.serves
             && !served.includes(op.key(), is_migrating)
         {
-            return Some(&VoteStatus::Elsewhere);
+            return Some(&VoteStatus::OtherGroup);
         }
         None
     }

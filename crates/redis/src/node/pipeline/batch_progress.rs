@@ -76,7 +76,7 @@ impl<'a> BatchProgress<'a> {
             );
             write_script(
                 out,
-                &self.planner.scripts.free,
+                &self.planner.scripts.fast_release,
                 *eval_mode,
                 releases.iter().map(|op| &**op.key()),
                 &args,

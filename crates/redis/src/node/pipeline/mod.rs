@@ -410,7 +410,7 @@ fn has_other_identity(earlier: &str, later: &str) -> bool {
         (Some(old), Some(new)) => {
             old.run_id != new.run_id
                 || old.id != new.id
-                || old.joining.map(|it| it.mark) != new.joining.map(|it| it.mark)
+                || old.recovery.map(|it| it.recovery_id) != new.recovery.map(|it| it.recovery_id)
         }
         (None, None) => earlier.is_empty() != later.is_empty(),
         _ => true,
@@ -422,7 +422,7 @@ fn has_other_identity(earlier: &str, later: &str) -> bool {
 fn has_rejoined(earlier: &str, later: &str) -> bool {
     has_other_identity(earlier, later)
         && MembershipRecord::parse(later)
-            .is_some_and(|record| record.joining.is_none() && *record.run_id != *EVICTED)
+            .is_some_and(|record| record.recovery.is_none() && *record.run_id != *EVICTED)
 }
 
 /// Returns whether `op` is an acquire that can be sent as a native `SET`.

@@ -185,7 +185,7 @@ fn other_operations_use_the_batch_script_in_order() {
     let (_, sent) = call(&planner(), &[], &[round_trip(&[&script("m", &[])])]);
     assert_eq!(sent, ["batch:"]);
     // A batch that changes the record must not read the state afterwards.
-    let change = MembershipRecordChange { expected: "m".into(), new: "n".into(), lift: None };
+    let change = MembershipRecordChange { expected: "m".into(), new: "n".into(), block_end: None };
     let marker = Operation::Record { key: RECORD_KEY.into(), change };
     let (_, sent) = call(
         &planner(),
@@ -216,7 +216,7 @@ fn refused_set_is_retried_by_the_script_with_a_newer_timestamp() {
         Reply::Other(StoredLock {
             value: Some(b"v".as_slice().into()),
             left_ms: Some(5),
-            sharers: 0
+            shared_holders: 0
         })
     );
     let Reply::Unknown(why) = &replies[2] else {

@@ -24,12 +24,12 @@ pub(in crate::node) fn scripts_for(database: u8) -> Arc<Scripts> {
 
 fn build_scripts(database: u8) -> Scripts {
     let declaration = format!("local database = {database}");
-    let Scripts { batch, free } = Scripts::with_hasher(sha1);
-    let [batch, free] = [batch, free].map(|script| {
+    let Scripts { batch, fast_release } = Scripts::with_hasher(sha1);
+    let [batch, fast_release] = [batch, fast_release].map(|script| {
         let text = script.text.replace("local database = 0", &declaration);
         Script { hash: sha1(&text).into(), text: text.leak() }
     });
-    Scripts { batch, free }
+    Scripts { batch, fast_release }
 }
 
 /// Returns the database of a lock event. Returns `None` for a wake-up, and for an event that names

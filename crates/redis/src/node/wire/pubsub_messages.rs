@@ -6,7 +6,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockEvent<'a> {
     /// The type of the event.
-    pub what: LockEventKind,
+    pub kind: LockEventKind,
     /// The public lease ID, a hash of the lease's secret value.
     pub lease: &'a str,
     /// The lease's TTL in milliseconds, or 0 for a release.
@@ -38,7 +38,7 @@ impl<'a> LockEvent<'a> {
     /// Parses a lock event from a pub/sub message. Returns `None` if the message is malformed.
     pub fn read(message: &'a str) -> Option<Self> {
         let mut lines = message.splitn(5, '\n');
-        let what = match lines.next()? {
+        let kind = match lines.next()? {
             "granted" => LockEventKind::Granted,
             "handed_over" => LockEventKind::HandedOver,
             "released" => LockEventKind::Released,
@@ -47,7 +47,7 @@ impl<'a> LockEvent<'a> {
             _ => return None,
         };
         Some(Self {
-            what,
+            kind,
             lease: lines.next()?,
             ms: lines.next()?.parse().ok()?,
             owner: lines.next()?,

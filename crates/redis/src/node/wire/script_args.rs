@@ -237,8 +237,14 @@ fn encode_one<'a>(op: &'a Operation, args: &mut Vec<ScriptArg<'a>>) {
             args.extend([Number(*count as u64), Number(*end), Text(replid)]);
         }
         Operation::RaiseBlock { end, owner, .. } => args.extend([Number(*end), Text(owner)]),
-        Operation::Record { change: MembershipRecordChange { expected, new, lift }, .. } => {
-            args.extend([Text(expected), Text(new), Text(lift.as_deref().unwrap_or_default())]);
+        Operation::Record {
+            change: MembershipRecordChange { expected, new, block_end }, ..
+        } => {
+            args.extend([
+                Text(expected),
+                Text(new),
+                Text(block_end.as_deref().unwrap_or_default()),
+            ]);
         }
         Operation::AddTombstones { members, ms, packed_keys, .. } => {
             args.extend([Text(members), Number(*ms), Text(packed_keys)]);

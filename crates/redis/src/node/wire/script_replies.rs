@@ -93,7 +93,7 @@ fn decode_release(op: &Operation, number: i64) -> Reply {
         (_, None) => Reply::Yes,
         // The script returns -1 if it may not publish, which becomes `None`.
         (number, Some(_)) => {
-            Reply::Released { heard: u32::try_from(number.saturating_sub(1)).ok() }
+            Reply::Released { subscribers: u32::try_from(number.saturating_sub(1)).ok() }
         }
     }
 }
@@ -144,7 +144,9 @@ fn entry(op: &Operation, raw: RespValue) -> Reply {
         (Operation::Release { .. } | Operation::ReleaseShared { .. }, RespValue::List(list)) => {
             match list[..] {
                 // The script returns -1 if it may not publish, which becomes `None`.
-                [RespValue::Integer(heard)] => Reply::Released { heard: heard.try_into().ok() },
+                [RespValue::Integer(metadata)] => {
+                    Reply::Released { subscribers: metadata.try_into().ok() }
+                }
                 [RespValue::Bytes(_), RespValue::Integer(_), ..] => guard_reply(),
                 _ => {
                     server_error(format!("unexpected reply from Redis to a lock release: {list:?}"))
@@ -155,11 +157,11 @@ fn entry(op: &Operation, raw: RespValue) -> Reply {
             if matches!(list[..], [RespValue::Integer(_)]) =>
         {
             Reply::Released {
-                heard: list
+                subscribers: list
                     .into_iter()
                     .next()
                     .and_then(number)
-                    .and_then(|heard| heard.try_into().ok()),
+                    .and_then(|metadata| metadata.try_into().ok()),
             }
         }
 
@@ -207,8 +209,8 @@ fn entry(op: &Operation, raw: RespValue) -> Reply {
             [
                 value @ RespValue::Bytes(_),
                 RespValue::Integer(left),
-                RespValue::Integer(sharers),
-            ] => found(value, time_left(*left), u32::try_from(*sharers).unwrap_or(u32::MAX)),
+                RespValue::Integer(shared_holders),
+            ] => found(value, time_left(*left), u32::try_from(*shared_holders).unwrap_or(u32::MAX)),
             _ => server_error("the Lua batch script returned a malformed list".to_owned()),
         },
         (_, raw) => server_error(format!("unexpected reply from the Lua batch script: {raw:?}")),
@@ -298,14 +300,14 @@ fn decode_scanned_lock(entry: &[RespValue]) -> Option<(Arc<str>, StoredLock)> {
             RespValue::Bytes(key),
             value @ (RespValue::Bytes(_) | RespValue::Nil),
             RespValue::Integer(left @ -1..),
-            RespValue::Integer(sharers),
+            RespValue::Integer(shared_holders),
         ] => {
             let value =
                 if let RespValue::Bytes(value) = value { Some(value.clone()) } else { None };
             let stored = StoredLock {
                 value,
                 left_ms: time_left(*left),
-                sharers: u32::try_from(*sharers).unwrap_or(u32::MAX),
+                shared_holders: u32::try_from(*shared_holders).unwrap_or(u32::MAX),
             };
             Some((std::str::from_utf8(key).ok()?.into(), stored))
         }
@@ -332,12 +334,12 @@ fn decode_tokens(list: &[RespValue]) -> Reply {
     }
 }
 
-fn found(value: &RespValue, left_ms: Option<u64>, sharers: u32) -> Reply {
+fn found(value: &RespValue, left_ms: Option<u64>, shared_holders: u32) -> Reply {
     let value = match value {
         RespValue::Bytes(value) => Some(value.clone()),
         _ => None,
     };
-    Reply::Other(StoredLock { value, left_ms, sharers })
+    Reply::Other(StoredLock { value, left_ms, shared_holders })
 }
 
 fn time_left(pttl: i64) -> Option<u64> {
@@ -377,7 +379,7 @@ mod tests {
             Operation::Release { key: "lock:x".into(), value: LockValue::new(1, None, None), wake };
         let replies =
             decode_fast_release(&[&release], RespValue::List(vec![RespValue::Integer(i64::MIN)]));
-        assert_eq!(replies, Ok(vec![Reply::Released { heard: None }]));
+        assert_eq!(replies, Ok(vec![Reply::Released { subscribers: None }]));
     }
 
     /// Redis 6.2 ends some script errors with a newline, which the decoder must remove.
@@ -432,12 +434,12 @@ mod tests {
             fast_release_args(&[&silent], false),
             [ScriptArg::Text(""), ScriptArg::Number(1), value()]
         );
-        let heard = |heard| Reply::Released { heard };
+        let released = |subscribers| Reply::Released { subscribers };
         let list = |of: [i64; 2]| RespValue::List(of.map(RespValue::Integer).to_vec());
         let decoded = |raw| decode_fast_release(&releases, raw).unwrap();
-        assert_eq!(decoded(RespValue::Integer(1)), [Reply::Yes, heard(Some(0))]);
-        assert_eq!(decoded(list([0, 3])), [Reply::Absent, heard(Some(2))]);
-        assert_eq!(decoded(list([1, -1])), [Reply::Yes, heard(None)]);
+        assert_eq!(decoded(RespValue::Integer(1)), [Reply::Yes, released(Some(0))]);
+        assert_eq!(decoded(list([0, 3])), [Reply::Absent, released(Some(2))]);
+        assert_eq!(decoded(list([1, -1])), [Reply::Yes, released(None)]);
         for bad in [
             RespValue::Integer(0),
             RespValue::Nil,
@@ -465,8 +467,11 @@ mod tests {
         let decode_one = |raw| {
             decode_batch(&[ScriptStep::Run(&scan)], reply(vec![raw])).unwrap().replies.remove(0)
         };
-        let stored =
-            |left_ms| StoredLock { value: Some(b"v".as_slice().into()), left_ms, sharers: 0 };
+        let stored = |left_ms| StoredLock {
+            value: Some(b"v".as_slice().into()),
+            left_ms,
+            shared_holders: 0,
+        };
         let expected = vec![("lock:a".into(), stored(Some(5))), ("lock:b".into(), stored(None))];
         let decoded = decode_one(RespValue::List(vec![bytes(b"17"), RespValue::List(locks)]));
         assert_eq!(decoded, Reply::Scanned { next: "17".into(), locks: expected });

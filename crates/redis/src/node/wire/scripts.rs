@@ -17,15 +17,16 @@ pub struct Scripts {
     /// The general script, which runs a batch of any operations.
     pub batch: Script,
     /// The faster Lua script for batches that only release locks.
-    pub free: Script,
+    pub fast_release: Script,
 }
 
 impl Scripts {
     /// Builds the scripts, using `sha1` to compute their hashes.
     pub fn with_hasher(sha1: impl Fn(&str) -> String) -> Self {
-        let [batch, free, _] = sources();
-        let [batch, free] = [batch, free].map(|text| Script { text, hash: sha1(text).into() });
-        Self { batch, free }
+        let [batch, fast_release, _] = sources();
+        let [batch, fast_release] =
+            [batch, fast_release].map(|text| Script { text, hash: sha1(text).into() });
+        Self { batch, fast_release }
     }
 }
 

@@ -8,7 +8,7 @@ use redlockd_engine::membership::preflight::FailureCause;
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 
 use super::resp::{RespReply, RespValue};
-use crate::node::{ConnectionError, OpenError, ServerInfo, ServerSettings};
+use crate::node::{ConnectionError, LinkError, ServerInfo, ServerSettings};
 
 /// The Redis settings that the proxy reads with `CONFIG GET` when it connects to a server.
 pub(in crate::node) const SETTINGS: [&str; 6] = [
@@ -78,7 +78,7 @@ pub(in crate::node) fn parse_info(
 
 /// Creates the error for an `INFO` reply from which the proxy cannot detect data loss.
 pub(in crate::node) fn unusable_info(message: &str) -> ConnectionError {
-    OpenError::new(FailureCause::UnusableInfo, message).into()
+    LinkError::new(FailureCause::UnusableInfo, message).into()
 }
 
 /// Returns a text such as `valkey 9.1.0`.

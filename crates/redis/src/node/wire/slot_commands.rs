@@ -61,7 +61,7 @@ impl SlotCommandRewriter {
                 .replace("'SPUBLISH', prefix .. first", "command, first");
         }
 
-        let hashes = [&scripts.batch, &scripts.free]
+        let hashes = [&scripts.batch, &scripts.fast_release]
             .map(|script| (script.hash.clone(), sha1(&[&prelude, script.text].concat())));
         Self { prefix: slot_prefix(slot), prelude, hashes }
     }
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn the_prelude_knows_every_command_of_the_scripts() {
         let scripts = Scripts::with_hasher(sha1);
-        let text = [scripts.batch.text, scripts.free.text].concat();
+        let text = [scripts.batch.text, scripts.fast_release.text].concat();
         let calls = ["call('", "try('"].into_iter().flat_map(|start| text.split(start).skip(1));
         let commands: Vec<&str> = calls.filter_map(|call| call.split('\'').next()).collect();
         assert!(commands.len() > 50, "the test checked too little: {commands:?}");

@@ -80,7 +80,7 @@ pub struct ListedLock {
     /// The number of nodes known to hold the lease.
     pub nodes: usize,
     /// The number of shared holders, or 0 for an exclusive lock.
-    pub sharers: u32,
+    pub shared_holders: u32,
 }
 
 /// One page of held locks, sorted by name.
@@ -382,7 +382,7 @@ impl Coordinator {
         listed: LockListingEntry,
         spent: RequestTimeSpent,
     ) -> ListedLock {
-        let LockListingEntry { name, value, ends_ms, nodes, sharers } = listed;
+        let LockListingEntry { name, value, ends_ms, nodes, shared_holders } = listed;
         let left = validity::remaining(
             ends_ms.unwrap_or(Ttl::LONGEST.as_millis()),
             spent,
@@ -397,7 +397,7 @@ impl Coordinator {
             token: self.lease_cache.token(&name, &value),
             waiters: self.waiters(&name),
             nodes,
-            sharers,
+            shared_holders,
             name,
         }
     }

@@ -11,7 +11,7 @@ use redlock_types::text;
 use tokio::time::{sleep, timeout};
 
 use super::dialer::{Dialer, ServerEndpoint};
-use crate::node::OpenError;
+use crate::node::LinkError;
 use crate::node::address::ServerAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::pipeline::CommandTransport;
@@ -51,10 +51,10 @@ pub(super) struct SlotMap(Vec<SlotRange>);
 impl SlotMap {
     /// Parses the reply of `member` to `CLUSTER SLOTS`. Skips the ranges whose primary has no
     /// address.
-    pub(super) fn parse(reply: RespReply, member: &ServerEndpoint) -> Result<Self, OpenError> {
-        let reply = reply.map_err(|error| OpenError::from_reply(&error))?;
+    pub(super) fn parse(reply: RespReply, member: &ServerEndpoint) -> Result<Self, LinkError> {
+        let reply = reply.map_err(|error| LinkError::from_reply(&error))?;
         let RespValue::List(ranges) = reply else {
-            return Err(OpenError::other("the reply to CLUSTER SLOTS is not a list"));
+            return Err(LinkError::other("the reply to CLUSTER SLOTS is not a list"));
         };
         Ok(Self(ranges.iter().filter_map(|range| SlotRange::parse(range, member)).collect()))
     }
@@ -198,7 +198,7 @@ impl ClusterMembers {
         slot: u16,
         dialer: &Dialer,
         login: &ServerAddress,
-    ) -> Result<ServerEndpoint, OpenError> {
+    ) -> Result<ServerEndpoint, LinkError> {
         let mut remaining = self.candidates().into_iter();
         let mut asked = FuturesUnordered::new();
         let mut errors = Vec::new();
@@ -217,7 +217,7 @@ impl ClusterMembers {
                         if known.0.is_empty() || map.shares_server_with(&known) {
                             return Ok(self.choose(primary, map));
                         }
-                        let error = OpenError::other("the server has left the cluster");
+                        let error = LinkError::other("the server has left the cluster");
                         errors.push(error.at(&member));
                         if self.seeds.iter().any(|seed| seed.address == member) {
                             of_other_cluster.push((primary, map));
@@ -240,7 +240,7 @@ impl ClusterMembers {
         // A constant text is logged once, however often the discovery fails.
         errors.sort_by(|one, other| one.message.cmp(&other.message));
         errors.truncate(3);
-        Err(OpenError::combine(format_args!("cannot find the primary of slot {slot}"), &errors))
+        Err(LinkError::combine(format_args!("cannot find the primary of slot {slot}"), &errors))
     }
 
     async fn ask_with_timeout(
@@ -249,7 +249,7 @@ impl ClusterMembers {
         slot: u16,
         dialer: &Dialer,
         login: &ServerAddress,
-    ) -> (HostPort, Result<(ServerEndpoint, SlotMap), OpenError>) {
+    ) -> (HostPort, Result<(ServerEndpoint, SlotMap), LinkError>) {
         let answer = self.ask(&member, slot, dialer, login);
         let answer = timeout(dialer.discovery_timeout(), answer).await;
         let answer = answer.unwrap_or_else(|_| Err(member.no_response()));
@@ -262,7 +262,7 @@ impl ClusterMembers {
         slot: u16,
         dialer: &Dialer,
         login: &ServerAddress,
-    ) -> Result<(ServerEndpoint, SlotMap), OpenError> {
+    ) -> Result<(ServerEndpoint, SlotMap), LinkError> {
         let socket = dialer.open(member, login).await?;
         let replies =
             socket.exchange(1, |out| resp::write_command(out, &["CLUSTER", "SLOTS"])).await;
@@ -277,7 +277,7 @@ impl ClusterMembers {
         let primary = map
             .primary(slot)
             .cloned()
-            .ok_or_else(|| OpenError::other("no server owns the slot in the Redis Cluster"))?;
+            .ok_or_else(|| LinkError::other("no server owns the slot in the Redis Cluster"))?;
         Ok((primary, map))
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::OpenError;
+use crate::node::LinkError;
 use crate::node::address::ServerAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::connect::socket::RedisConnection;
@@ -44,8 +44,8 @@ impl ServerEndpoint {
     }
 
     /// Returns the error for a server that has not responded in time.
-    pub(super) fn no_response(&self) -> OpenError {
-        OpenError::other("no response").waiting_for(&self.address.host)
+    pub(super) fn no_response(&self) -> LinkError {
+        LinkError::other("no response").waiting_for(&self.address.host)
     }
 
     /// Returns the hostname to check the TLS certificate against when connecting by IP address.
@@ -86,7 +86,7 @@ impl Dialer {
         &self,
         server: &ServerEndpoint,
         login: &ServerAddress,
-    ) -> Result<RedisConnection, OpenError> {
+    ) -> Result<RedisConnection, LinkError> {
         let host = &server.address.host;
         let name = server.certificate_name();
         let stream = match self.connect(&server.address, login, name.unwrap_or(host)).await {
@@ -97,7 +97,7 @@ impl Dialer {
             stream => stream,
         };
 
-        let stream = stream.map_err(|error| OpenError::from_io(&error))?;
+        let stream = stream.map_err(|error| LinkError::from_io(&error))?;
         RedisConnection::over(stream, login, self.scripts.clone(), true).await
     }
 

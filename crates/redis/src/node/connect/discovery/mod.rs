@@ -17,7 +17,7 @@ use crate::node::address::topology::{HostPort, Topology};
 use crate::node::pipeline::{CommandTransport, PipelinePlanner, SharedDataLossState};
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, OpenError,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, LinkError,
     Operation, PubSubConnection, ServerInfo,
 };
 
@@ -84,7 +84,7 @@ impl Discovery {
     pub(super) async fn connect(
         &self,
         detection: Arc<SharedDataLossState>,
-    ) -> Result<Box<dyn Connection>, OpenError> {
+    ) -> Result<Box<dyn Connection>, LinkError> {
         *self.announced.lock() = None;
         let (server, config_epoch) = match &*self.kind {
             NodeKind::Slot(slot) => (slot.find_primary(&self.dialer, &self.login).await?, None),
@@ -145,7 +145,7 @@ impl Discovery {
         let replies = socket.exchange(1, |out| resp::write_command(out, &["INFO", "server"]));
         let info = match replies.await?.pop() {
             Some(Ok(RespValue::Bytes(info))) => String::from_utf8_lossy(&info).into_owned(),
-            Some(Err(error)) => return Err(OpenError::from_reply(&error).into()),
+            Some(Err(error)) => return Err(LinkError::from_reply(&error).into()),
             _ => String::new(),
         };
 

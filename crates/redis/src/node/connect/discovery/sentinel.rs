@@ -20,7 +20,7 @@ use crate::node::pipeline::CommandTransport;
 use crate::node::time_and_random::{Env, SystemEnv};
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::server_info;
-use crate::node::{ConnectionError, ConnectionStep, DiscoveredPrimary, OpenError};
+use crate::node::{ConnectionError, ConnectionStep, DiscoveredPrimary, LinkError};
 
 /// The interval at which each Sentinel is queried for the primary.
 const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ struct SentinelState {
     /// The number of other Sentinels that this one reports for the service.
     peers: usize,
     /// The error of the latest query, if it failed.
-    error: Option<OpenError>,
+    error: Option<LinkError>,
 }
 
 impl SentinelState {
@@ -93,7 +93,7 @@ impl SentinelNode {
 
     /// Returns the primary that a majority of the Sentinels reports, and its `config-epoch`. Waits for
     /// those that have not replied yet.
-    pub(super) async fn find_primary(&self) -> Result<(ServerEndpoint, Option<u64>), OpenError> {
+    pub(super) async fn find_primary(&self) -> Result<(ServerEndpoint, Option<u64>), LinkError> {
         let poll = &self.poll;
         self.tasks.get_or_init(|| {
             (0..poll.sentinels.len()).map(|index| poll.clone().run(index)).collect()
@@ -184,7 +184,7 @@ impl SentinelQueries {
     }
 
     /// Explains why a Sentinel does not contribute to a majority.
-    fn describe_sentinel(&self, states: &[SentinelState], index: usize) -> OpenError {
+    fn describe_sentinel(&self, states: &[SentinelState], index: usize) -> LinkError {
         let address = &self.sentinels[index].address;
         if let Some(error) = &states[index].error {
             return error.clone().at(address);
@@ -196,16 +196,16 @@ impl SentinelQueries {
         let duplicate = states[..index]
             .iter()
             .position(|other| other.answer.as_ref().is_some_and(|other| other.id == answer.id));
-        OpenError::other(match duplicate {
+        LinkError::other(match duplicate {
             Some(other) => format!("{address} is the same as {}", self.sentinels[other].address),
             None => format!("{address} names {}", answer.primary.0),
         })
     }
 
-    fn no_majority(&self, states: &[SentinelState]) -> OpenError {
+    fn no_majority(&self, states: &[SentinelState]) -> LinkError {
         let answers =
             Vec::from_iter((0..states.len()).map(|it| self.describe_sentinel(states, it)));
-        OpenError::combine("no majority of the Sentinels agrees on the primary", &answers)
+        LinkError::combine("no majority of the Sentinels agrees on the primary", &answers)
             .in_step(ConnectionStep::SentinelMajority)
     }
 
@@ -216,7 +216,7 @@ impl SentinelQueries {
             let sent_at = self.elapsed();
             let answer = timeout(ANSWER_TIMEOUT, self.ask(index, &mut socket, sent_at)).await;
             let answer = match answer {
-                Ok(answer) => answer.map_err(OpenError::other),
+                Ok(answer) => answer.map_err(LinkError::other),
                 Err(_) => Err(self.sentinels[index].no_response()),
             };
 
@@ -318,11 +318,11 @@ fn explain_reply(error: &str) -> String {
     if error.contains("unknown command") {
         return "the server is not a Sentinel".to_owned();
     }
-    explain(&OpenError::from_reply(error))
+    explain(&LinkError::from_reply(error))
 }
 
 /// Appends a suggested fix to an error message from a Sentinel.
-fn explain(error: &OpenError) -> String {
+fn explain(error: &LinkError) -> String {
     if error.failure.step == ConnectionStep::Login {
         "the Sentinel refused the login; set nodes.sentinel_username and \
          nodes.sentinel_password_file"

@@ -20,7 +20,7 @@ use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::scripts::Scripts;
 use crate::node::wire::server_info::{config_value, field, first_text, unusable_info};
 use crate::node::wire::slot_commands::{ABSENT_KEY, SlotAccess, SlotCommandRewriter, slot_prefix};
-use crate::node::{ConnectionError, DiscoveredPrimary, HashSlotProblem, OpenError};
+use crate::node::{ConnectionError, DiscoveredPrimary, HashSlotProblem, LinkError};
 
 const MIGRATION_SCRIPT: &str = include_str!("../../../../../../lua/slot_migration.lua");
 
@@ -103,7 +103,7 @@ impl SlotNode {
         &self,
         dialer: &Dialer,
         login: &ServerAddress,
-    ) -> Result<ServerEndpoint, OpenError> {
+    ) -> Result<ServerEndpoint, LinkError> {
         self.members.find_primary(self.slot, dialer, login).await
     }
 
@@ -174,7 +174,7 @@ impl SlotNode {
         let info = match next() {
             Ok(RespValue::Bytes(info)) => String::from_utf8_lossy(&info).into_owned(),
             Ok(_) => return Err(unusable_info("the reply to INFO is not a string")),
-            Err(error) => return Err(OpenError::from_reply(&error).into()),
+            Err(error) => return Err(LinkError::from_reply(&error).into()),
         };
 
         let mut placement =
@@ -234,7 +234,7 @@ impl SlotNode {
                 Err(_) if *slot != self.slot => {}
                 Err(error) => {
                     return match HashSlotError::of(error.as_bytes()) {
-                        None => Err(OpenError::from_reply(&error).into()),
+                        None => Err(LinkError::from_reply(&error).into()),
                         Some(HashSlotError::Moved) => Err(self.moved()),
                         Some(HashSlotError::ClusterDown) => Ok(Some(HashSlotProblem::ClusterDown)),
                         Some(HashSlotError::Migrating) => {
@@ -274,7 +274,7 @@ impl SlotNode {
         let command = ["EVAL", MIGRATION_SCRIPT, "1", &key, &run_id];
         match socket.exchange(1, |out| resp::write_command(out, &command)).await?.remove(0) {
             Ok(_) => *self.migrated_from.lock() = None,
-            Err(error) if would_vote => return Err(OpenError::from_reply(&error).into()),
+            Err(error) if would_vote => return Err(LinkError::from_reply(&error).into()),
             Err(_) => {}
         }
         Ok(())

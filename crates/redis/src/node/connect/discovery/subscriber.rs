@@ -15,7 +15,7 @@ use crate::node::connect::stream::AsyncStream;
 use crate::node::wire::resp;
 use crate::node::wire::resp::RespValue;
 use crate::node::wire::secret_mask::SecretMask;
-use crate::node::{ConnectionError, OpenError, PubSubChannel, PubSubConnection};
+use crate::node::{ConnectionError, LinkError, PubSubChannel, PubSubConnection};
 use crate::tls::nodes::describe_io_error;
 
 /// A pub/sub connection that reads the server's messages directly from the socket.
@@ -95,10 +95,10 @@ impl PushReader {
     /// Reads the next message or confirmation from the server. Cancel safe.
     async fn read(&mut self) -> Result<PubSubPush, ConnectionError> {
         loop {
-            if let Some((reply, length)) = resp::read(&self.received).map_err(OpenError::other)? {
+            if let Some((reply, length)) = resp::read(&self.received).map_err(LinkError::other)? {
                 self.received.advance(length);
                 let reply =
-                    reply.map_err(|error| OpenError::from_reply(&self.secrets.apply(&error)))?;
+                    reply.map_err(|error| LinkError::from_reply(&self.secrets.apply(&error)))?;
                 return PubSubPush::parse(reply).ok_or_else(|| {
                     ConnectionError::Closed(
                         "the Redis server sent a malformed pub/sub message".into(),

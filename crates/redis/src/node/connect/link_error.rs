@@ -13,14 +13,14 @@ use crate::tls::nodes::describe_io_error;
 /// The reason why a connection could not be opened, or has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct OpenError {
+pub struct LinkError {
     /// The facts for decisions.
     pub failure: ConnectionFailure,
     /// The description for people.
     pub message: Arc<str>,
 }
 
-impl OpenError {
+impl LinkError {
     /// Creates an error that belongs to no particular step.
     pub fn new(cause: FailureCause, message: impl Into<Arc<str>>) -> Self {
         let failure = ConnectionFailure { step: ConnectionStep::Other, cause };
@@ -94,31 +94,31 @@ impl OpenError {
     }
 }
 
-impl From<&str> for OpenError {
+impl From<&str> for LinkError {
     fn from(message: &str) -> Self {
         Self::other(message)
     }
 }
 
-impl From<String> for OpenError {
+impl From<String> for LinkError {
     fn from(message: String) -> Self {
         Self::other(message)
     }
 }
 
-impl From<Arc<str>> for OpenError {
+impl From<Arc<str>> for LinkError {
     fn from(message: Arc<str>) -> Self {
         Self::other(message)
     }
 }
 
-impl From<OpenError> for ConnectionError {
-    fn from(error: OpenError) -> Self {
+impl From<LinkError> for ConnectionError {
+    fn from(error: LinkError) -> Self {
         Self::Closed(error)
     }
 }
 
-impl From<ConnectionError> for OpenError {
+impl From<ConnectionError> for LinkError {
     fn from(error: ConnectionError) -> Self {
         match error {
             ConnectionError::Server(message) => Self::of_server_error(message),
@@ -134,8 +134,8 @@ mod tests {
     #[test]
     fn a_hostname_does_not_change_the_cause() {
         for address in ["auth:6379", "NOAUTH:6379", "INFO:6379"] {
-            let down = ConnectionError::from(OpenError::other("Connection refused").at(address));
-            assert_eq!(OpenError::from(down).failure.cause, FailureCause::Other, "{address}");
+            let down = ConnectionError::from(LinkError::other("Connection refused").at(address));
+            assert_eq!(LinkError::from(down).failure.cause, FailureCause::Other, "{address}");
         }
     }
 
@@ -146,11 +146,11 @@ mod tests {
             ("NOPERM this user has no permissions to run 'info'", FailureCause::NoPermission),
             ("ERR unknown command 'INFO'", FailureCause::UnusableInfo),
         ] {
-            let errors = ["refused".into(), OpenError::from_reply(reply).at_primary("a:1")];
-            assert_eq!(OpenError::combine("no primary", &errors).failure.cause, cause);
+            let errors = ["refused".into(), LinkError::from_reply(reply).at_primary("a:1")];
+            assert_eq!(LinkError::combine("no primary", &errors).failure.cause, cause);
 
             let rejected = ConnectionError::Server(resp::format_error(reply));
-            assert_eq!(OpenError::from(rejected).failure.cause, cause);
+            assert_eq!(LinkError::from(rejected).failure.cause, cause);
         }
     }
 }
