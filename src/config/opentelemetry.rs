@@ -18,7 +18,7 @@ pub(crate) struct OtelSampler {
     /// The fraction of traces to sample.
     ratio: f64,
     /// Whether the caller's sampling decision takes precedence over the ratio.
-    pub is_parent_based: bool,
+    pub(crate) is_parent_based: bool,
 }
 
 impl OtelSampler {
@@ -43,7 +43,7 @@ impl OtelSampler {
 impl Layers {
     /// Uses the standard `OTEL_` environment variables for the tracing settings that are still
     /// unset. Call this after adding all other configuration sources.
-    pub fn add_opentelemetry(&mut self, get: impl Fn(&str) -> Option<String>) {
+    pub(crate) fn add_opentelemetry(&mut self, get: impl Fn(&str) -> Option<String>) {
         if !is_export_disabled(&get) {
             self.add_otel_endpoint(&get);
         }

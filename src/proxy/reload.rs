@@ -25,7 +25,7 @@ use redlockd_api::telemetry::audit::{AuditFields, AuditLog};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Opens the access file and the audit log named in the configuration.
-pub fn load_rules(
+pub(crate) fn load_rules(
     config: &ProxyConfig,
     coordinator: &NodeGroupRouter,
 ) -> Result<AccessRules, String> {
@@ -45,7 +45,10 @@ pub fn load_rules(
 
 /// Fails if clients would send bearer tokens in plaintext to a non-loopback port, unless
 /// `allow_unsafe` permits that.
-pub fn check_token_transport(config: &ProxyConfig, access: &AccessPolicy) -> Result<(), String> {
+pub(crate) fn check_token_transport(
+    config: &ProxyConfig,
+    access: &AccessPolicy,
+) -> Result<(), String> {
     let is_plain = config.front_ends.tls.is_none() || config.front_ends.plaintext;
     let for_metrics = config.access.protect_metrics && !config.front_ends.metrics_tls;
     let ports = [(config.listen, is_plain), (config.metrics_listen, for_metrics)];
@@ -82,19 +85,19 @@ fn access(
 }
 
 /// Returns a warning if the certificate chain has expired, or its renewal is overdue.
-pub fn certificate_expiry_warning(tls: &ServerTls) -> Option<String> {
+pub(crate) fn certificate_expiry_warning(tls: &ServerTls) -> Option<String> {
     super::certificate_expiry::warning("tls.cert_file", tls.validity()?, "clients")
 }
 
 /// Queues an audit entry for an event of the proxy itself, such as a start or a reload.
-pub fn audit_proxy_event(rules: &AccessRules, event: &'static str, fields: AuditFields) {
+pub(crate) fn audit_proxy_event(rules: &AccessRules, event: &'static str, fields: AuditFields) {
     if let Some(audit) = &rules.audit {
         audit.log(event, fields);
     }
 }
 
 /// Writes an `end` entry to the audit log at shutdown, and waits until the entry has been written.
-pub async fn audit_shutdown(rules: &AccessRules) {
+pub(crate) async fn audit_shutdown(rules: &AccessRules) {
     if let Some(audit) = &rules.audit {
         audit.log_all_renewals().await;
         // The proxy is exiting, so a failed write cannot be retried.
@@ -104,7 +107,7 @@ pub async fn audit_shutdown(rules: &AccessRules) {
 
 /// Reloads changed certificates and the access file, and reopens the audit log after rotation. Runs
 /// periodically and whenever `reload` is notified.
-pub async fn run_reloader(
+pub(crate) async fn run_reloader(
     tls: [Option<Arc<ServerTls>>; 2],
     rules: AccessRules,
     reload: Arc<Notify>,

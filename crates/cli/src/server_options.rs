@@ -30,7 +30,6 @@ pub struct ServerOptions {
 }
 
 /// Command-line options for TLS and authentication, which `redlockd-bench` also uses.
-#[doc(hidden)]
 #[derive(Args, Clone, Debug, Default)]
 pub struct CredentialOptions {
     /// PEM file with the CA certificates used to verify https:// proxies [default: the system's

@@ -17,7 +17,6 @@ pub fn format_proto_duration(duration: Option<prost_types::Duration>) -> String 
 }
 
 /// Formats a node's clock offset with its sign. Returns an empty string if it is absent.
-#[doc(hidden)]
 pub fn format_proto_offset(offset: Option<prost_types::Duration>) -> String {
     let Some(prost_types::Duration { seconds, nanos }) = offset else { return String::new() };
     format_clock_offset(seconds.saturating_mul(1_000_000).saturating_add((nanos / 1_000).into()))

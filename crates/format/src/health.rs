@@ -66,7 +66,6 @@ pub fn summarize_health(
 }
 
 /// Summarises the health like [`summarize_health`], from the list of nodes alone.
-#[doc(hidden)]
 pub fn summarize_nodes(nodes: &ListNodesResponse) -> HealthSummary {
     summarize(&readiness_of(nodes), Some(nodes))
 }
@@ -149,7 +148,6 @@ impl PossibleLoss {
 }
 
 /// Describes a node's latest eviction and resumption, such as `evicted keys 5m ago`.
-#[doc(hidden)]
 pub fn loss_history(node: &NodeStatus) -> Vec<String> {
     let describe = |loss: PossibleLoss| format!("{} {} ago", loss.event, format_duration(loss.age));
     PossibleLoss::of(node).map(describe).collect()

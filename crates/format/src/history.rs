@@ -30,7 +30,6 @@ pub struct EventText {
 }
 
 /// Returns the protobuf name of the event kind, in lowercase and without the enum prefix.
-#[doc(hidden)]
 pub fn kind_name(event: &HistoryEvent) -> String {
     event.kind().as_str_name().trim_start_matches("HISTORY_EVENT_KIND_").to_lowercase()
 }

@@ -11,12 +11,10 @@ use redlock_types::text;
 use super::duration::{format_duration, from_proto};
 
 /// Explanation of what a revocation does not achieve for the lock of a drop-in.
-#[doc(hidden)]
 pub const DROP_IN_NOTICE: &str = "If this drop-in is in the stage `both`, its library's key also \
     blocks the lock. `force_release` (Python) or `forceRelease` (Node) frees both.";
 
 /// Returns the label that identifies a lock's owner, or a placeholder if the client set none.
-#[doc(hidden)]
 pub fn owner_label(owner: &str) -> &str {
     if owner.is_empty() { "an unlabelled client" } else { owner }
 }
@@ -24,7 +22,6 @@ pub fn owner_label(owner: &str) -> &str {
 /// Formats a lock's holders for a table cell, such as `ann +2` for `ann` and two other holders.
 ///
 /// The named holder is the one whose lease expires last.
-#[doc(hidden)]
 pub fn holders_cell(lock: &HeldLock) -> String {
     if lock.holders > 1 {
         format!("{} +{}", lock.owner, lock.holders - 1)
@@ -46,13 +43,11 @@ pub fn listed_hold(lock: &HeldLock) -> Option<String> {
 }
 
 /// Formats a lock's hold like `listed_hold`, and appends the reason if one was given.
-#[doc(hidden)]
 pub fn listed_hold_terms(lock: &HeldLock) -> Option<String> {
     listed_hold(lock).map(|hold| hold + &reason_suffix(&lock.reason))
 }
 
 /// Returns `: REASON`, or nothing for an empty reason.
-#[doc(hidden)]
 pub fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) }
 }
@@ -61,7 +56,6 @@ pub fn reason_suffix(reason: &str) -> String {
 ///
 /// The nodes store the same value after a release with `keep_for` and after a quarantine. A drop-in
 /// never uses `keep_for`, and does not notice a quarantine, so its job may still be running.
-#[doc(hidden)]
 pub fn counts_as_released(holder: &Holder) -> bool {
     holder.released && !is_drop_in(&holder.owner)
 }
@@ -69,7 +63,7 @@ pub fn counts_as_released(holder: &Holder) -> bool {
 /// Returns a phrase that states whether the holder has released its lease.
 ///
 /// Used for a lock with a hold, which keeps it unavailable until a set time even after the release.
-pub fn lease_state(holder: &Holder) -> &'static str {
+pub(crate) fn lease_state(holder: &Holder) -> &'static str {
     match counts_as_released(holder) {
         true => "released: by the holder or by a quarantine; the lock stays unavailable",
         false => "not released: the job is still running or has crashed",
@@ -97,13 +91,11 @@ pub fn end_time(left: Duration) -> String {
 }
 
 /// Formats the end of a lock's reservation, such as `until 2026-12-22T14:07:00Z (4h)`.
-#[doc(hidden)]
 pub fn hold_period(left: Duration) -> String {
     format!("until {} ({})", end_time(left), format_duration(left))
 }
 
 /// Formats the end of a lock's reservation, followed by the reason if one was given.
-#[doc(hidden)]
 pub fn hold_terms(left: Duration, reason: &str) -> String {
     hold_period(left) + &reason_suffix(reason)
 }

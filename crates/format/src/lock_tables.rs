@@ -6,7 +6,6 @@ use super::counts::lock_count_summary;
 
 /// The locks of an overview, divided so that finished jobs do not hide a stuck one.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct LockTables {
     /// The locks that have a holder, oldest first.
     pub leases: Vec<HeldLock>,

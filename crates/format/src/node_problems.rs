@@ -101,7 +101,6 @@ pub(crate) fn urgency(node: &NodeStatus) -> u8 {
 }
 
 /// Returns the word that all text output uses for the state of a server.
-#[doc(hidden)]
 pub fn state_name(node: &NodeStatus) -> &'static str {
     match node.state() {
         _ if node.standby => "standby",

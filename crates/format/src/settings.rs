@@ -72,7 +72,6 @@ pub fn lines(settings: &StoredSettings) -> Vec<String> {
 }
 
 /// Returns a warning if the proxy has rejected its changed configuration.
-#[doc(hidden)]
 pub fn rejected_config(nodes: &ListNodesResponse) -> Option<String> {
     let why = &nodes.rejected_config;
     if why.is_empty() {

@@ -110,8 +110,7 @@ impl AdminService {
     }
 
     /// Returns the routes `/metrics`, `/livez` and `/readyz`.
-    #[doc(hidden)]
-    pub fn monitoring_routes(self) -> Router {
+    pub(crate) fn monitoring_routes(self) -> Router {
         Router::new()
             .route("/metrics", get(metrics))
             .route("/livez", get(async || "ok\n"))

@@ -10,7 +10,6 @@ use crate::proto;
 
 /// The encoded descriptors of the redlockd API, the gRPC health service and the standard error
 /// details.
-#[doc(hidden)]
 pub const DESCRIPTOR_SETS: [&[u8]; 3] = [
     proto::DESCRIPTORS,
     tonic_health::pb::FILE_DESCRIPTOR_SET,

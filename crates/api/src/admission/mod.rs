@@ -22,19 +22,19 @@ pub(crate) mod activity;
 use activity::{Activity, UnreportedRequests};
 
 /// Maximum number of open sessions per proxy.
-pub const MAX_SESSIONS: usize = 100_000;
+pub(crate) const MAX_SESSIONS: usize = 100_000;
 
 /// Maximum number of concurrent watches per proxy.
-pub const MAX_WATCHES: usize = 1_000;
+pub(crate) const MAX_WATCHES: usize = 1_000;
 
 /// Maximum number of concurrent `List` requests per proxy.
 ///
 /// The limit is low because each `List` request adds a key scan to every command batch that the
 /// proxy sends to the Redis nodes.
-pub const MAX_LISTS: usize = 4;
+pub(crate) const MAX_LISTS: usize = 4;
 
 /// Maximum number of concurrent calls to the operator, health and reflection gRPC services.
-pub const MAX_OTHERS: usize = 10_000;
+pub(crate) const MAX_OTHERS: usize = 10_000;
 
 /// A kind of resource that admission control limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,7 +152,7 @@ impl CallerResourceUsage {
     }
 
     /// Returns a handle that shares these usage counters but applies new limits.
-    pub fn with_limits(&self, limits: IdentityLimits) -> Self {
+    pub(crate) fn with_limits(&self, limits: IdentityLimits) -> Self {
         Self { state: self.state.clone(), limits: Some(Arc::new(limits)) }
     }
 
@@ -256,7 +256,7 @@ impl Drop for Permit {
 /// An RAII guard for one request.
 ///
 /// When dropped, it records the request's metrics and trace span, and frees its admission permit.
-pub struct RequestGuard {
+pub(crate) struct RequestGuard {
     admission: Arc<AdmissionControl>,
     caller: CallerResourceUsage,
     rpc: Rpc,
@@ -276,7 +276,7 @@ impl RequestGuard {
 
     /// Counts the request against the caller's rate limit, and fails if the limit is exceeded.
     /// Renewals, adoptions and releases are exempt.
-    pub fn check_rate_limit(&self) -> Result<(), LimitExceeded> {
+    pub(crate) fn check_rate_limit(&self) -> Result<(), LimitExceeded> {
         if self.is_for_held_lease() {
             return Ok(());
         }
@@ -289,7 +289,7 @@ impl RequestGuard {
     /// is free.
     ///
     /// On failure, sets the request's outcome to resource exhausted.
-    pub fn admit(&mut self, pool: LimitedResource) -> Result<(), LimitExceeded> {
+    pub(crate) fn admit(&mut self, pool: LimitedResource) -> Result<(), LimitExceeded> {
         let index = if self.is_for_held_lease() { HELD_LEASE_POOL } else { pool as usize };
         match self
             .check_rate_limit()
@@ -309,7 +309,7 @@ impl RequestGuard {
     }
 
     /// Attaches the trace in which the request's span is recorded.
-    pub fn with_trace(mut self, trace: &Trace) -> Self {
+    pub(crate) fn with_trace(mut self, trace: &Trace) -> Self {
         self.trace.clone_from(trace);
         self
     }
@@ -321,7 +321,7 @@ impl RequestGuard {
 
     /// Sets the request outcome that the metrics record when this guard is dropped. The default is
     /// "cancelled".
-    pub fn set_outcome(&mut self, outcome: RequestOutcome) {
+    pub(crate) fn set_outcome(&mut self, outcome: RequestOutcome) {
         self.outcome = outcome;
     }
 }
@@ -447,7 +447,7 @@ impl AdmissionControl {
     }
 
     /// Starts tracking a request of `caller` that arrived at `received`, without admitting it yet.
-    pub fn begin_request(
+    pub(crate) fn begin_request(
         self: &Arc<Self>,
         rpc: Rpc,
         caller: CallerResourceUsage,

@@ -28,7 +28,6 @@ impl Api {
     ///
     /// Each call is therefore authorized, admitted, counted and audited separately. The transport
     /// layer must treat the returned grants like the one of [`Api::acquire`].
-    #[doc(hidden)]
     pub async fn call_batch(
         &self,
         proto::CallBatchRequest { calls }: proto::CallBatchRequest,
@@ -51,7 +50,6 @@ impl Api {
     /// Fails if `calls` belong to several node groups. The error lists their routing prefixes.
     ///
     /// A migrating prefix needs two groups, so it matches neither of them alone.
-    #[doc(hidden)]
     pub fn check_single_group(
         &self,
         calls: &[proto::Call],

@@ -29,7 +29,6 @@ const MAX_OWNERS: usize = 20;
 
 impl Api {
     /// Returns this proxy's host name and port.
-    #[doc(hidden)]
     pub fn proxy_name(&self) -> &str {
         self.coordinator.name()
     }
@@ -44,7 +43,6 @@ impl Api {
 
     /// Returns the names in the default group's node list. Added nodes come last, so the first name
     /// identifies the cluster while it grows.
-    #[doc(hidden)]
     pub fn node_list(&self) -> Vec<String> {
         let Some(group) = self.coordinator.iter().next() else { return Vec::new() };
         let names = match group.stored_settings() {

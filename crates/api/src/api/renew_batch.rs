@@ -15,7 +15,6 @@ impl Api {
     /// `new_context`.
     ///
     /// Each renewal is therefore authorized, admitted, counted and audited separately.
-    #[doc(hidden)]
     pub async fn renew_batch(
         &self,
         proto::RenewBatchRequest { renewals }: proto::RenewBatchRequest,

@@ -108,7 +108,7 @@ impl ClientActivity {
     }
 
     /// Returns whether more than one client was active within the last second.
-    pub fn has_multiple_clients(&self) -> bool {
+    pub(crate) fn has_multiple_clients(&self) -> bool {
         let until = self.multiple_until_ms.load(Ordering::Relaxed);
         if until == 0 {
             return false;

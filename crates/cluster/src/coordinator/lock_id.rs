@@ -107,7 +107,7 @@ impl LockId {
     /// Returns a copy of this ID with its keys replaced by `parts`.
     ///
     /// `parts` has one single-key ID per key.
-    pub fn with_parts(&self, parts: Vec<Self>) -> Self {
+    pub(crate) fn with_parts(&self, parts: Vec<Self>) -> Self {
         let main = parts.iter().find(|part| part.name == self.name).unwrap_or(self);
         let mode = main.mode;
         let value = main.value.clone();

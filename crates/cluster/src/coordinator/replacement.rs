@@ -81,7 +81,6 @@ impl Coordinator {
     }
 
     /// Returns a future that completes when this coordinator's background tasks must end.
-    #[doc(hidden)]
     pub fn stopped(&self) -> WaitForCancellationFutureOwned {
         self.replacement.stopped.clone().cancelled_owned()
     }

@@ -59,9 +59,8 @@ impl GroupVersions {
     }
 }
 
-/// The reason why a proxy keeps its current node addresses. This type is not offered to users.
+/// The reason why a proxy keeps its current node addresses.
 #[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum AddressChangeError {
     /// The named node cannot be used at its new address. Also contains the cause.
     #[error("node {0} does not work with its new URL: {1}")]
@@ -202,14 +201,12 @@ impl NodeGroup {
 
 impl NodeGroupRouter {
     /// Records why the configuration file was rejected, or `None` if it is in effect.
-    #[doc(hidden)]
     pub fn set_rejected_config(&self, why: Option<&str>) {
         self.metrics().config_rejected(why.is_some());
         *self.rejected_config.lock() = why.map(str::to_owned);
     }
 
     /// Returns why the configuration file was rejected, or `None` if it is in effect.
-    #[doc(hidden)]
     pub fn rejected_config(&self) -> Option<String> {
         self.rejected_config.lock().clone()
     }
@@ -219,7 +216,6 @@ impl NodeGroupRouter {
     ///
     /// `next` must have as many worker threads as that group. `is_retry` is whether the same
     /// configuration was rejected before. Calls must not overlap.
-    #[doc(hidden)]
     pub async fn replace_group(
         &self,
         next: NodeGroup,

@@ -17,9 +17,7 @@ use super::{NodeGroupRouter, routing_error};
 use crate::coordinator::{Coordinator, NoQuorum};
 
 /// The result of [`NodeGroupRouter::change_hold`].
-#[doc(hidden)]
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum HoldChange {
     /// A quorum stores the new expiry time. The field is the value in the lock's key.
     Changed(LockValue),
@@ -34,7 +32,6 @@ impl NodeGroupRouter {
     /// Makes the long hold on the lock `name` expire `hold_for` from now.
     ///
     /// After an error, either the old or the new expiry time may apply.
-    #[doc(hidden)]
     pub async fn change_hold(
         &self,
         name: &LockName,
@@ -56,7 +53,6 @@ impl NodeGroupRouter {
 
     /// Replaces the metadata (such as the reason) of the long hold on the lock `name`. The new
     /// metadata expires after `ttl`.
-    #[doc(hidden)]
     pub async fn replace_hold_metadata(
         &self,
         name: &LockName,

@@ -52,7 +52,6 @@ impl NodeGroupRouter {
     }
 
     /// Returns whether this proxy is releasing the lease for its holder, or has recently done so.
-    #[doc(hidden)]
     pub fn is_released(&self, id: &LockId) -> bool {
         self.recorder_for(&id.name).is_released(id)
     }
@@ -64,7 +63,6 @@ impl NodeGroupRouter {
     }
 
     /// Records in the history that a drop-in has released a lease without its lock ID.
-    #[doc(hidden)]
     pub fn record_release_by_token(&self, name: &LockName, lease: &LockValue) {
         self.recorder_for(name).record_release_by_token(name, lease);
         self.metrics().lease_ages().on_revoked(lease);

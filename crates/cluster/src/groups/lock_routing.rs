@@ -100,7 +100,6 @@ impl NodeGroupRouter {
     }
 
     /// Acquires a lock in the group that serves it. See [`Coordinator::acquire_lock`].
-    #[doc(hidden)]
     pub async fn acquire(&self, spec: AcquireRequest) -> Result<Grant, AcquireError> {
         if self.is_single_group() && spec.options.hold_for.is_none() {
             return self.default_group().shard_for(&spec.name).acquire(spec).await;
@@ -113,7 +112,6 @@ impl NodeGroupRouter {
 
     /// Acquires a lock and sends the result to `answer`. The future must be polled to completion.
     /// To cancel the attempt, drop the receiver of `answer`.
-    #[doc(hidden)]
     pub async fn acquire_with_reply(
         &self,
         spec: AcquireRequest,

@@ -75,7 +75,6 @@ impl NodeGroupRouter {
     /// missed a write. Never returns.
     ///
     /// `index_limit` is the capacity of a node's hold index. Only the simulation changes it.
-    #[doc(hidden)]
     pub async fn run_hold_repairs(&self, index_limit: usize) {
         join_all(self.all.iter().map(async |versions| {
             loop {
@@ -275,7 +274,6 @@ impl NodeGroupRouter {
 
     /// Returns whether `left`, the remaining time of the lock `name`, is longer than any lease can
     /// last. Such a lock has a long hold.
-    #[doc(hidden)]
     pub fn outlasts_leases(&self, name: &LockName, left: Duration) -> bool {
         self.lease_time_within(name, left) < left
     }
@@ -283,7 +281,6 @@ impl NodeGroupRouter {
     /// Converts a lock's guaranteed remaining time to the time until its keys expire on the nodes.
     ///
     /// The difference is the clock drift margin.
-    #[doc(hidden)]
     pub fn expiry_of(&self, left: Duration) -> Duration {
         let estimate = left + self.drift_margin(left);
         left + self.drift_margin(estimate)
@@ -295,7 +292,6 @@ impl NodeGroupRouter {
 
     /// Records a release in the history, like [`Self::record_event`]. If the lock stays unavailable
     /// for `keep_for`, the entry includes the time at which it becomes free.
-    #[doc(hidden)]
     pub fn record_release(
         &self,
         id: &LockId,
@@ -320,7 +316,6 @@ impl NodeGroupRouter {
 
     /// Records in the lock's history that its long hold now expires `hold_for` from now. `value` is
     /// the value in the lock's key.
-    #[doc(hidden)]
     pub fn record_hold_change(
         &self,
         name: &LockName,

@@ -30,7 +30,6 @@ use crate::coordinator::{Coordinator, NoQuorum, Outage, OutageCause, ReadinessCh
 
 mod address_reload;
 mod dual_write;
-#[doc(hidden)]
 pub mod hold_change;
 mod lease_events;
 mod lease_routing;
@@ -45,11 +44,9 @@ mod scatter_gather;
 mod stored_settings;
 mod watch;
 
-#[doc(hidden)]
 pub use address_reload::AddressChangeError;
 use address_reload::GroupVersions;
 pub use node_group::{NodeGroup, WorkerConnections};
-#[doc(hidden)]
 pub use quarantine_end::QuarantineEndError;
 pub use watch::MultiGroupWatch;
 
@@ -226,7 +223,6 @@ impl NodeGroupRouter {
     }
 
     /// Checks the groups like [`Self::ready`], but ignores the outages in `check`.
-    #[doc(hidden)]
     pub fn check_readiness(&self, check: ReadinessCheck) -> Result<(), Vec<String>> {
         let outages = Vec::from_iter(self.iter().map(|group| self.outages(group, check)));
         if outages.iter().any(Vec::is_empty) {
@@ -249,7 +245,6 @@ impl NodeGroupRouter {
     }
 
     /// Returns the outages of `group`, except those that `check` ignores.
-    #[doc(hidden)]
     pub fn outages(&self, group: &NodeGroup, check: ReadinessCheck) -> Vec<Outage> {
         let mut by_thread = group.coordinators().map(|coordinator| coordinator.outages(check));
         let mut outages = by_thread.find(|outages| !outages.is_empty()).unwrap_or_default();
@@ -295,10 +290,9 @@ impl NodeGroupRouter {
     }
 
     /// Returns whether any thread has found, since the last call, that a node may have resumed
-    /// without its locks. Not offered to users.
+    /// without its locks.
     ///
     /// A thread reports that only once it has a quorum, which a renewal needs.
-    #[doc(hidden)]
     pub fn take_resumption(&self) -> bool {
         let mut has_resumed = false;
         for shard in self.iter().flat_map(|group| &group.workers) {

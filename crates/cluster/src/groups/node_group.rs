@@ -73,7 +73,6 @@ impl NodeGroup {
     }
 
     /// Returns the name of each node, in configuration order.
-    #[doc(hidden)]
     pub fn node_names(&self) -> Vec<Arc<str>> {
         match &self.workers[0].membership {
             Some(membership) => membership.node_names(),
@@ -94,13 +93,11 @@ impl NodeGroup {
 
     /// Returns the `host:port` of each node's current Redis Cluster or Sentinel primary, as last
     /// discovered. The entry is `None` for a node with a fixed address.
-    #[doc(hidden)]
     pub fn primaries(&self) -> Vec<Option<Arc<str>>> {
         self.coordinators().next().map(|first| first.primaries().collect()).unwrap_or_default()
     }
 
     /// Returns the latest events in which the node at index `node` may have lost locks.
-    #[doc(hidden)]
     pub fn loss_history(&self, node: usize) -> LossHistory {
         self.first().loss_history(node)
     }

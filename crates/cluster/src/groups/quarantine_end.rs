@@ -33,7 +33,6 @@ impl NodeGroup {
     /// Resumes the fewest quarantined nodes that complete a quorum, and waits until it votes.
     ///
     /// Returns those nodes, which are none if the quorum has needed no resumption.
-    #[doc(hidden)]
     pub async fn end_quarantine(&self) -> Result<Vec<NodeIndex>, QuarantineEndError> {
         let Some(state) = &self.workers[0].membership else { return Ok(Vec::new()) };
         // An idle proxy may not have noticed a loss that has just happened.

@@ -77,7 +77,7 @@ impl NamePatterns {
     }
 
     /// Returns whether any name that starts with `prefix` matches a pattern.
-    pub fn overlaps_prefix(&self, prefix: &str) -> bool {
+    pub(crate) fn overlaps_prefix(&self, prefix: &str) -> bool {
         self.0.iter().any(|pattern| match pattern.strip_suffix('*') {
             Some(stem) => stem.starts_with(prefix) || prefix.starts_with(stem),
             None => pattern.starts_with(prefix),
@@ -86,7 +86,7 @@ impl NamePatterns {
 
     /// Returns whether any lock name that starts with `prefix` matches a pattern. Names of
     /// semaphore slots, such as `jobs#3`, match if their semaphore does.
-    pub fn overlaps_lock_prefix(&self, prefix: &str) -> bool {
+    pub(crate) fn overlaps_lock_prefix(&self, prefix: &str) -> bool {
         if self.overlaps_prefix(prefix) {
             return true;
         }

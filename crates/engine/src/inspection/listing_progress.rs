@@ -162,7 +162,6 @@ impl fmt::Display for ListingProgress {
 ///
 /// The default value is the start of the listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ListingPosition {
     /// A hash of the routing table under which the listing started.
     pub routing_hash: u32,

@@ -135,7 +135,6 @@ impl RecentLockEvents {
     }
 
     /// Sets the detail of the latest event about the lease with this value.
-    #[doc(hidden)]
     pub fn describe_last(&mut self, lease: &LockValue, detail: Arc<str>) {
         let who = LockEventSubject::Lease(lease.clone());
         if let Some(event) = self.events.iter_mut().rev().find(|event| event.subject == who) {

@@ -19,7 +19,7 @@ use crate::voting::reply::StoredLock;
 pub const MAX_FIRST_LOCKS: usize = 100;
 
 /// The maximum number of longest-held locks that a summary lists.
-pub const MAX_OLDEST_LOCKS: usize = 20;
+pub(crate) const MAX_OLDEST_LOCKS: usize = 20;
 
 /// The maximum number of owners whose locks are counted.
 const MAX_OWNERS: usize = 4_096;
@@ -168,7 +168,6 @@ impl LockSummary {
     }
 
     /// Returns the oldest locks that only a hold keeps locked, oldest first.
-    #[doc(hidden)]
     pub fn oldest_holds(&self) -> impl Iterator<Item = &LockListingEntry> {
         self.oldest_holds.values()
     }

@@ -10,7 +10,7 @@ use crate::lease::LockValue;
 const MAX_LEASES: usize = 256;
 
 /// A lease's grant time in Unix milliseconds, and its value.
-pub type DatedLease = (u64, LockValue);
+pub(crate) type DatedLease = (u64, LockValue);
 
 /// The oldest renewed leases, each with the instant at which its validity ends.
 #[derive(Debug)]

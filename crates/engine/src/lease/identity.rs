@@ -154,7 +154,6 @@ pub fn lease_id(stored: &[u8]) -> LeaseId {
 
 /// Returns a public ID of a stored value's lease that an adoption does not change: the hash of its
 /// lease secret. Returns `None` if the value belongs to no lease.
-#[doc(hidden)]
 pub fn lasting_lease_id(stored: &[u8]) -> Option<LeaseId> {
     let secret = LeaseIdentity::of(stored)?.key.to_hex();
     Some(lease_id(secret.as_bytes()))

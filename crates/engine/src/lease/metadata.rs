@@ -39,7 +39,6 @@ impl LeaseMetadata {
 
     /// Returns whether stored metadata has the second line. A renewal cannot restore that line on a
     /// node that has lost it.
-    #[doc(hidden)]
     pub fn has_caller(text: &str) -> bool {
         text.contains('\n')
     }
@@ -90,7 +89,6 @@ pub fn time_since_renewal(record_ttl: Duration, record_left: Duration, left: Dur
 ///
 /// That is the case if its remaining time `left` is well above the lease's `ttl`, as it is for a
 /// [long hold](crate::operations::long_hold). Each renewal must then be recorded in the metadata.
-#[doc(hidden)]
 pub fn hides_renewals(left: Duration, ttl: Duration) -> bool {
     // The two times are read in different round trips, so `left` can slightly exceed the TTL.
     left > ttl + ttl / 10

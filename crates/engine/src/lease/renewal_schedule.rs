@@ -238,7 +238,6 @@ impl RenewalSchedule {
 
     /// Returns why the lease is at risk at `now`, at most once between renewals. Not offered to
     /// users.
-    #[doc(hidden)]
     pub fn take_risk(&mut self, now: Duration) -> Option<RenewalBlocker> {
         if self.risk_reported || now < self.risk_time() {
             return None;
@@ -324,11 +323,10 @@ impl RenewalSchedule {
         self.next_try = CompactInstant::at(now + delay);
     }
 
-    /// Schedules a check no later than `at`. Not offered to users.
+    /// Schedules a check no later than `at`.
     ///
     /// A check is a renewal that is sent even if it cannot extend the lease, because the nodes may
     /// have lost the key. A renewal that is already in flight counts as the check.
-    #[doc(hidden)]
     pub fn request_check(&mut self, at: Duration) {
         self.state.request_check();
         self.next_try = self.next_try.min(CompactInstant::at(at));

@@ -61,7 +61,6 @@ impl TombstoneKind {
     ///
     /// [`Self::member`] alone stands for the release of the previous version's first attempt. This
     /// member is `v`, the same hash, and the released version and attempt in hex.
-    #[doc(hidden)]
     pub fn released_value_member(self, key: &str, value: &LockValue) -> Option<String> {
         let LeaseIdentity { key: secret, version, attempt, .. } = value.identity();
         let is_needed = match self {

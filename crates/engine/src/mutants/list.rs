@@ -205,7 +205,6 @@ pub const ALL: &[(&str, &str)] = &[
 
 /// The deliberate bugs in the Redis Cluster and Sentinel support, which the simulation does not
 /// model. `make prove-cluster` checks that a test on real servers catches each one.
-#[doc(hidden)]
 #[rustfmt::skip]
 pub const ON_REAL_SERVERS: &[(&str, &str)] = &[
     ("batch-spans-groups", "a batch with calls to several node groups waits for the slowest group"),

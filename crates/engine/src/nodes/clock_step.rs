@@ -51,7 +51,7 @@ fn micros(at: Duration) -> i128 {
 
 /// Whether a node's clock has run normally or has jumped since the previous sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClockCheckResult {
+pub(crate) enum ClockCheckResult {
     /// The clock has advanced normally, within the allowed drift.
     Steady,
     /// The clock has stepped since the previous sample.
@@ -88,7 +88,7 @@ impl ClockStepDetector {
     /// earlier readings.
     ///
     /// A jump discards the earlier readings.
-    pub fn add_sample(&mut self, sample: ClockSample) -> ClockCheckResult {
+    pub(crate) fn add_sample(&mut self, sample: ClockSample) -> ClockCheckResult {
         let (low_us, high_us) = sample.bounds();
         let fresh = ClockOffsetBounds { low_us, high_us, at: sample.received };
         let Some(known) = self.bounds else {

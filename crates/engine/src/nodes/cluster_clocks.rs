@@ -30,7 +30,7 @@ pub(crate) const ALL_NODES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The clock state of all nodes, as observed by one proxy.
 #[derive(Debug)]
-pub struct ClusterClocks {
+pub(crate) struct ClusterClocks {
     quorum: Quorum,
     nodes: Vec<NodeClock>,
     /// The number of detected suspends of the proxy's host.
@@ -110,7 +110,7 @@ pub struct ClockStep {
 
 impl ClusterClocks {
     /// Creates the state for a cluster with no clock samples yet.
-    pub fn new(drift: DriftFactor, quorum: Quorum) -> Self {
+    pub(crate) fn new(drift: DriftFactor, quorum: Quorum) -> Self {
         let clock = NodeClock {
             detector: ClockStepDetector::new(drift),
             sampled: None,
@@ -122,7 +122,7 @@ impl ClusterClocks {
 
     /// Records a reading of a node's clock. If enough readings are available, also decides whether
     /// any apparent clock jumps were real.
-    pub fn add_sample(&mut self, node: NodeIndex, sample: ClockSample) {
+    pub(crate) fn add_sample(&mut self, node: NodeIndex, sample: ClockSample) {
         let clock = &mut self.nodes[node];
         let previous = clock.sampled.replace(sample.sent);
 
@@ -147,7 +147,7 @@ impl ClusterClocks {
     /// of the proxy's host.
     ///
     /// Does nothing until all nodes have been sampled again or two seconds have passed.
-    pub fn resolve_steps(&mut self, now: Duration) {
+    pub(crate) fn resolve_steps(&mut self, now: Duration) {
         let Some(began) = self.unconfirmed_steps().map(|step| step.since).min() else { return };
 
         // Wait for unreachable nodes too, because a suspend may have broken their connections.
@@ -200,13 +200,13 @@ impl ClusterClocks {
     ///
     /// `written_ms` is the timestamp of that recovery in the node's membership record, on the
     /// node's clock. The proxy that wrote it has accounted for earlier jumps.
-    pub fn on_recovery_record(&mut self, node: NodeIndex, written_ms: u64) {
+    pub(crate) fn on_recovery_record(&mut self, node: NodeIndex, written_ms: u64) {
         self.nodes[node].step.take_if(|step| written_ms >= step.from_ms);
     }
 
     /// Forgets the node's clock jumps when a different Redis process answers at its address. The
     /// new process might run on another host.
-    pub fn on_new_process(&mut self, node: NodeIndex) {
+    pub(crate) fn on_new_process(&mut self, node: NodeIndex) {
         let clock = &mut self.nodes[node];
         clock.unconfirmed = None;
         clock.step = None;
@@ -214,7 +214,7 @@ impl ClusterClocks {
 
     /// Returns whether the node's clock might have jumped forward. If so, its replies must not
     /// count as votes.
-    pub fn is_untrusted(&self, node: NodeIndex) -> bool {
+    pub(crate) fn is_untrusted(&self, node: NodeIndex) -> bool {
         let clock = &self.nodes[node];
         clock.unconfirmed.is_some() || clock.step.is_some()
     }
@@ -222,38 +222,38 @@ impl ClusterClocks {
     /// Returns whether the node's clock shows a jump that is not confirmed yet.
     ///
     /// The cause might still be a suspend of the proxy's host.
-    pub fn has_unconfirmed_step(&self, node: NodeIndex) -> bool {
+    pub(crate) fn has_unconfirmed_step(&self, node: NodeIndex) -> bool {
         self.nodes[node].unconfirmed.is_some()
     }
 
     /// Returns the confirmed forward jump of the node's clock, if there is one.
     ///
     /// Returns `None` once the node's recovery from the jump has started.
-    pub fn step(&self, node: NodeIndex) -> Option<ClockStep> {
+    pub(crate) fn step(&self, node: NodeIndex) -> Option<ClockStep> {
         self.nodes[node].step
     }
 
     /// Returns whether the clocks of all nodes must be read immediately, to confirm or rule out an
     /// apparent clock jump.
-    pub fn needs_samples(&self) -> bool {
+    pub(crate) fn needs_samples(&self) -> bool {
         self.nodes.iter().any(|clock| clock.unconfirmed.is_some())
     }
 
     /// Returns the number of detected suspends of the proxy's host. Operations in flight during a
     /// suspend must be abandoned.
-    pub fn suspend_count(&self) -> u32 {
+    pub(crate) fn suspend_count(&self) -> u32 {
         self.suspend_count
     }
 
     /// Returns when the request for the node's latest clock sample was sent, or `None` if there is
     /// no sample.
-    pub fn sampled(&self, node: NodeIndex) -> Option<Duration> {
+    pub(crate) fn sampled(&self, node: NodeIndex) -> Option<Duration> {
         self.nodes[node].sampled
     }
 
     /// Returns the node's step detector, whose offset and rate are shown in status output and
     /// metrics.
-    pub fn detector(&self, node: NodeIndex) -> &ClockStepDetector {
+    pub(crate) fn detector(&self, node: NodeIndex) -> &ClockStepDetector {
         &self.nodes[node].detector
     }
 }

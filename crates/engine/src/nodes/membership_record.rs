@@ -338,13 +338,13 @@ impl MembershipRecord {
     /// not a cluster member.
     ///
     /// A node gets a new ID whenever it might have lost data.
-    pub fn incarnation_of(&self, node: &str) -> Option<IncarnationId> {
+    pub(crate) fn incarnation_of(&self, node: &str) -> Option<IncarnationId> {
         let at = self.nodes.iter().position(|name| **name == *node)?;
         self.incarnations.get(at).copied()
     }
 
     /// Records `id` for the node with this address, unless a later ID is already recorded.
-    pub fn update_incarnation(&mut self, node: &str, id: IncarnationId) {
+    pub(crate) fn update_incarnation(&mut self, node: &str, id: IncarnationId) {
         if let Some(at) = self.nodes.iter().position(|name| **name == *node) {
             self.incarnations[at] = self.incarnations[at].max(id);
         }
@@ -427,7 +427,7 @@ mod tests {
             let nodes: Vec<Arc<str>> = ["r1:6379", "/run/my redis.sock", "c"].map(Arc::from).into();
             let previous_nodes = if listed_before { nodes[..2].to_vec() } else { Vec::new() };
             let record = MembershipRecord {
-                run_id: "r".into(), recovery: joins.then_some(joining), max_ttl_ms, counter: FencingCounterKind::Quorum, listed_ms,
+                run_id: "r".into(), recovery: joins.then_some(recovery), max_ttl_ms, counter: FencingCounterKind::Quorum, listed_ms,
                 id: incarnations[0], incarnations, replid: replid.into(), previous_nodes, group: group.as_str().into(), nodes,
                 routes: RoutingTable::initial(prefixes.iter().map(|prefix| (prefix.as_str().into(), "eu".into()))).into(),
             };

@@ -8,9 +8,7 @@
 pub mod clock_step;
 pub mod cluster_clocks;
 pub mod membership_record;
-#[doc(hidden)]
 pub mod node_identity;
 pub(crate) mod operator_overrides;
-#[doc(hidden)]
 pub mod primary_selection;
 pub mod reconfiguration;

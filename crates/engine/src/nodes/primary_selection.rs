@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::membership_record::{EVICTED, MembershipRecord};
 
 /// How long a Sentinel's report of the primary stays valid, counted from when it was requested.
-pub const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
+pub(crate) const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
 
 /// The shortest `nodes.failover_margin` that is allowed with Sentinel. It must exceed
 /// [`CONFIRMATION_VALIDITY`].
@@ -20,7 +20,6 @@ pub const MIN_SENTINEL_MARGIN: Duration = Duration::from_secs(10);
 
 /// The server on which a slot's membership record was written, from the most preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum RecordOrigin {
     /// The slot's primary, so the slot needs no recovery.
     ThisServer,
@@ -61,7 +60,6 @@ pub fn voting_slot(owned: impl IntoIterator<Item = (u16, RecordOrigin)>) -> Opti
 
 /// One Sentinel's latest report of which server is the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SentinelAnswer<Address> {
     /// The Sentinel's run ID.
     pub id: String,

@@ -16,7 +16,7 @@ use crate::quorum::{MAX_NODES, Quorum};
 
 /// The result of comparing this proxy's node list with the list stored on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NodeListMatch {
+pub(crate) enum NodeListMatch {
     /// Both lists contain the same nodes.
     Same,
     /// This proxy still uses the cluster's previous node list.
@@ -38,7 +38,7 @@ pub(crate) fn difference<'a>(ours: &'a [Arc<str>], theirs: &'a [Arc<str>]) -> Ve
 }
 
 /// Returns whether two lists contain the same nodes, in any order.
-pub fn is_same(ours: &[Arc<str>], theirs: &[Arc<str>]) -> bool {
+pub(crate) fn is_same(ours: &[Arc<str>], theirs: &[Arc<str>]) -> bool {
     ours == theirs || difference(ours, theirs).is_empty()
 }
 
@@ -47,7 +47,7 @@ pub fn is_same(ours: &[Arc<str>], theirs: &[Arc<str>]) -> bool {
 /// `age_ms` is the time since the stored list last changed, and `longest_ms` is the maximum TTL
 /// plus drift. `was_ours` means that this proxy has seen its own list on the node. The stored list
 /// is then newer, and the proxy must not revert it.
-pub fn match_node_list(
+pub(crate) fn match_node_list(
     ours: &[Arc<str>],
     record: &MembershipRecord,
     age_ms: u64,
@@ -119,7 +119,7 @@ pub(crate) fn next_list(
 /// The result is `true` if these nodes are a quorum of `before`. It is also `true` if the remaining
 /// nodes are too few for a quorum and these nodes have stored the new list for `longest_ms`. After
 /// that time, they no longer vote for the previous list.
-pub fn is_committed(before: &[Arc<str>], on_ms: &[u64], longest_ms: u64) -> bool {
+pub(crate) fn is_committed(before: &[Arc<str>], on_ms: &[u64], longest_ms: u64) -> bool {
     let Some(quorum) = Quorum::of(before.len()) else { return true };
     let is_settled = on_ms.iter().all(|age_ms| *age_ms >= longest_ms);
     quorum.reached(on_ms.len()) || (quorum.impossible(on_ms.len()) && is_settled)

@@ -132,7 +132,7 @@ impl Quorum {
     ///
     /// `values` has one entry per node. For 5, 7 and 9 on three nodes, the result is 7. Returns
     /// `None` if there are fewer values than a quorum.
-    pub fn reached_by_quorum(self, mut values: Vec<u64>) -> Option<u64> {
+    pub(crate) fn reached_by_quorum(self, mut values: Vec<u64>) -> Option<u64> {
         values.sort_unstable_by(|a, b| b.cmp(a));
         values.get(self.size() - 1).copied()
     }

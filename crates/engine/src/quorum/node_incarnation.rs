@@ -95,7 +95,7 @@ impl NodeSet {
 ///
 /// Any two nodes in the set have recorded the same incarnation IDs for each other, so the set never
 /// mixes votes from before and after a node lost its data.
-pub fn largest_agreeing_set<'a>(
+pub(crate) fn largest_agreeing_set<'a>(
     votes: impl Iterator<Item = (NodeIndex, &'a KnownIncarnations)> + Clone,
 ) -> NodeSet {
     let all = votes.clone().fold(NodeSet::default(), |nodes, (node, _)| nodes.with(node));

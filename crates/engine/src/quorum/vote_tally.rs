@@ -113,7 +113,7 @@ impl<T: Clone> VoteTally<T> {
     /// Returns the highest value N such that a quorum of the voters reported at least N.
     ///
     /// `number` extracts the value from a reply. Returns `None` if too few replies have one.
-    pub fn quorum_value(&self, number: impl Fn(&T) -> Option<u64>) -> Option<u64> {
+    pub(crate) fn quorum_value(&self, number: impl Fn(&T) -> Option<u64>) -> Option<u64> {
         let voters = self.voters(|reply| number(reply).is_some());
         let values = voters.iter().filter_map(|node| number(&self[node])).collect();
         self.quorum.reached_by_quorum(values)
@@ -121,7 +121,7 @@ impl<T: Clone> VoteTally<T> {
 
     /// Returns whether the node has lost no data since its reply was recorded. `vote` comes from a
     /// newer reply of that node.
-    pub fn is_same_incarnation(&self, node: NodeIndex, vote: &MembershipProof) -> bool {
+    pub(crate) fn is_same_incarnation(&self, node: NodeIndex, vote: &MembershipProof) -> bool {
         let VoterEligibility::Voter(earlier) = self.proof(node) else { return false };
         earlier.get(node) == vote.incarnations.get(node)
     }

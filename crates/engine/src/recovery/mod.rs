@@ -4,7 +4,6 @@
 //! `foreign_value` recognizes the data of other programs. [`membership`](crate::membership) decides
 //! when a resync starts and ends.
 
-#[doc(hidden)]
 pub mod foreign_value;
 pub(crate) mod key_recovery_plan;
 pub mod resync_writes;

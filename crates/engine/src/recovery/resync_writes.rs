@@ -71,7 +71,6 @@ impl SourceNodeLocks {
     }
 
     /// Sets `max_ttl` plus drift, by which the values of other programs are recognized.
-    #[doc(hidden)]
     pub fn with_longest_lease(self, longest_lease: Duration) -> Self {
         Self { longest_lease, ..self }
     }

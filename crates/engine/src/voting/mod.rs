@@ -4,7 +4,6 @@
 //! cannot change the outcome. `late_reply` decides whether to wait for a node whose call has timed
 //! out.
 
-#[doc(hidden)]
 pub mod late_reply;
 pub mod reply;
 pub mod round;

@@ -121,7 +121,6 @@ pub struct StoredLock {
 
 impl StoredLock {
     /// Returns whether the key expires in more than `ms` milliseconds, or never.
-    #[doc(hidden)]
     pub fn outlasts(&self, ms: u64) -> bool {
         self.left_ms.is_none_or(|left_ms| left_ms > ms)
     }

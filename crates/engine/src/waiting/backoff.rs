@@ -43,7 +43,6 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the backoff for polling a lock while subscribed to its release notifications. The polling
 /// only guards against lost notifications, so it slows down with the number of `pollers`.
-#[doc(hidden)]
 pub fn fallback_poll(pollers: usize) -> Backoff {
     let average = Duration::from_secs(pollers as u64) / POLLS_PER_SECOND;
     // The jitter shortens a delay by a quarter on average.

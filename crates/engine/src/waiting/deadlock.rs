@@ -31,7 +31,6 @@ impl DeadlockParticipant {
     /// Returns whether the caller claims to hold the lease whose value the blocked lock stores.
     ///
     /// The lease may have been adopted since the caller received its lock ID.
-    #[doc(hidden)]
     pub fn claims(&self, stored: &[u8]) -> bool {
         let ids = [Some(lease_id(stored)), lasting_lease_id(stored)];
         let mut claimed = self.waiter.holds.iter().filter(|held| held.name == self.holds.name);

@@ -8,13 +8,9 @@
 pub mod backoff;
 pub mod deadlock;
 pub mod semaphore_slot_cache;
-#[doc(hidden)]
 pub mod split_wait;
-#[doc(hidden)]
 pub mod standing;
-#[doc(hidden)]
 pub mod turn;
-#[doc(hidden)]
 pub mod turn_request;
 pub mod wait_queue;
 pub mod wait_report;

@@ -21,11 +21,11 @@ type SlotBitmap = [u64; (MAX_SLOTS as usize).div_ceil(64)];
 ///
 /// Only recently requested semaphores are tracked, and plain locks are not.
 #[derive(Debug, Default)]
-pub struct SemaphoreSlotCache(HashMap<LockName, SlotBitmap>);
+pub(crate) struct SemaphoreSlotCache(HashMap<LockName, SlotBitmap>);
 
 impl SemaphoreSlotCache {
     /// Returns whether no semaphore is tracked.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -33,7 +33,7 @@ impl SemaphoreSlotCache {
     ///
     /// Slot 0 is ignored, because it is also the plain lock of the same name, which other callers
     /// may be about to acquire.
-    pub fn put(&mut self, semaphore: &LockName, slot: u32) {
+    pub(crate) fn put(&mut self, semaphore: &LockName, slot: u32) {
         if slot == 0 {
             return;
         }
@@ -45,7 +45,7 @@ impl SemaphoreSlotCache {
     /// Removes and returns the semaphore's lowest cached slot, if it is below `slots`.
     ///
     /// Starts tracking the semaphore if it is new.
-    pub fn take(&mut self, semaphore: &LockName, slots: u32) -> Option<u32> {
+    pub(crate) fn take(&mut self, semaphore: &LockName, slots: u32) -> Option<u32> {
         let Some(known) = self.0.get_mut(semaphore) else {
             if self.0.len() >= MAX_SEMAPHORES {
                 self.0.clear();

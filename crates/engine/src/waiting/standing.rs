@@ -21,8 +21,11 @@ const LOCAL_REQUEST_DELAY: Duration = Duration::from_secs(1);
 /// The holder that has refused a waiter.
 #[derive(Clone, Copy, Debug)]
 pub enum Holder {
-    /// This proxy granted the lease, `held` ago.
-    Local { held: Duration },
+    /// This proxy granted the lease.
+    Local {
+        /// The time since the grant.
+        held: Duration,
+    },
     /// The holder is unknown, or at another proxy.
     Remote,
 }

@@ -23,7 +23,7 @@ const MIN_READ_INTERVAL: Duration = Duration::from_millis(10);
 /// Returns the hold time from which a job is slow, so that the oldest waiter must follow it.
 ///
 /// The jobs of a semaphore overlap. Passing each slot to another proxy would leave many idle.
-pub fn slow_job(is_semaphore: bool) -> Duration {
+pub(crate) fn slow_job(is_semaphore: bool) -> Duration {
     if is_semaphore { Duration::from_secs(1) } else { Duration::from_millis(50) }
 }
 

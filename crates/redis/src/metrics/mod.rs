@@ -146,7 +146,6 @@ impl Registry {
 
     /// Hides the series of all Redis servers but those at `addresses`, so that a removed server
     /// raises no alert. The Prometheus recorder cannot delete a series.
-    #[doc(hidden)]
     pub fn show_only_servers(&self, addresses: impl Iterator<Item = String>) {
         let labels =
             addresses.map(|address| format!("{{node=\"{}\"", sanitize_label_value(&address)));
@@ -393,7 +392,6 @@ impl Metrics {
     }
 
     /// Counts a CallBatch request that its client must split by node group.
-    #[doc(hidden)]
     pub fn count_batch_split(&self) {
         self.batch_splits.increment(1);
     }
@@ -441,7 +439,6 @@ impl Metrics {
     }
 
     /// Sets the gauge that shows whether the last reload rejected the configuration file.
-    #[doc(hidden)]
     pub fn config_rejected(&self, is_rejected: bool) {
         self.config_rejected.set(u8::from(is_rejected));
     }
@@ -479,7 +476,6 @@ impl Metrics {
 
     /// Sets the start of the validity of the certificate that expires first in the proxy's chain.
     /// `at` is a Unix timestamp.
-    #[doc(hidden)]
     pub fn certificate_start(&self, at: Duration) {
         self.certificate_start.set(at.as_secs_f64());
     }

@@ -174,22 +174,27 @@ impl NodeMetrics {
         self.holds_restored.increment(holds);
     }
 
+    /// Counts a resumption without a resync or a quarantine.
     pub fn resumed(&self) {
         self.resumptions.increment(1);
     }
 
+    /// Counts a resumption of a node that may have lost locks.
     pub fn resumed_after_use(&self) {
         self.resumptions_after_use.increment(1);
     }
 
+    /// Counts keys that the server has evicted.
     pub fn evicted(&self, keys: u64) {
         self.evicted_keys.increment(keys);
     }
 
+    /// Counts a failover that lost no data.
     pub fn lossless_failover(&self) {
         self.lossless_failovers.increment(1);
     }
 
+    /// Records whether the node waits for its previous server to stop.
     pub fn awaits_old_server(&self, is_waiting: bool) {
         self.awaits_old_server.set(u8::from(is_waiting));
     }
@@ -214,13 +219,11 @@ impl NodeMetrics {
     }
 
     /// Sets the validity period of the chain that the proxy presents, as Unix timestamps.
-    #[doc(hidden)]
     pub fn client_certificate(&self, start: Duration, end: Duration) {
         self.client_certificate.set(start, end);
     }
 
     /// Sets the validity period of the server's chain, as Unix timestamps.
-    #[doc(hidden)]
     pub fn server_certificate(&self, start: Duration, end: Duration) {
         self.server_certificate.set(start, end);
     }

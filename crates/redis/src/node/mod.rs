@@ -39,14 +39,10 @@ pub mod reserved_keys;
 pub mod time_and_random;
 pub mod wire;
 
-#[doc(hidden)]
 pub use connect::discovered_primary::{DiscoveredPrimary, HashSlotProblem};
-#[doc(hidden)]
 pub use connect::gateway_slot::claimed_slot;
-#[doc(hidden)]
 pub use connect::link_error::LinkError;
 pub use operands::{Key, NodeTimestamp, ReleaseNotification};
-#[doc(hidden)]
 pub use operation::Operation;
 
 /// The number of network round trips to a Redis node that one batch of operations may use.
@@ -72,33 +68,28 @@ pub trait Node: Send + Sync + 'static {
 
     /// Returns whether a load balancer may choose the server of each connection. The link then
     /// opens several connections at once if a reconnect hangs.
-    #[doc(hidden)]
     fn may_be_load_balanced(&self) -> bool {
         false
     }
 
     /// Adds to the error of a connection attempt that has just timed out what it was waiting for: a
     /// DNS lookup, or an announced primary.
-    #[doc(hidden)]
     fn explain_timeout(&self, timeout: LinkError) -> LinkError {
         timeout
     }
 
     /// Tries to connect to an earlier connection's [`Connection::endpoint`], without a timeout.
-    #[doc(hidden)]
     fn test_endpoint<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, EndpointStatus> {
         Box::pin(connect::tcp_connect::test_endpoint(endpoint))
     }
 
     /// Probes the node's last server, even if discovery no longer leads to it. Returns `None` after
     /// an error.
-    #[doc(hidden)]
     fn probe_last_server(&self) -> BoxFuture<'_, Option<ServerInfo>> {
         Box::pin(std::future::ready(None))
     }
 
     /// Returns whether every address in the node's URL refuses connections.
-    #[doc(hidden)]
     fn refuses_connections(&self) -> BoxFuture<'_, bool> {
         Box::pin(std::future::ready(false))
     }
@@ -107,8 +98,7 @@ pub trait Node: Send + Sync + 'static {
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>>;
 
     /// Opens a pub/sub connection to the server of the command connection that was probed last. It
-    /// fails once that connection is dropped. Not offered to users.
-    #[doc(hidden)]
+    /// fails once that connection is dropped.
     fn listen_on_current_server(
         &self,
     ) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
@@ -133,46 +123,39 @@ pub trait Connection: Send + Sync {
 
     /// Returns the server that this connection found through Redis Cluster or Sentinel, or `None`
     /// if the node has a fixed address.
-    #[doc(hidden)]
     fn placement(&self) -> Option<&DiscoveredPrimary> {
         None
     }
 
     /// Returns the server's resolved address and database, or `None` if the node's configured address
     /// stands for them.
-    #[doc(hidden)]
     fn endpoint(&self) -> Option<Arc<str>> {
         None
     }
 
     /// Returns the planner that probes the server and runs this connection's batches. With `None`,
     /// the link can neither read `INFO` fields nor control the checks for data loss.
-    #[doc(hidden)]
     #[inline]
     fn planner(&self) -> Option<&pipeline::PipelinePlanner> {
         None
     }
 
     /// Returns a field of the `INFO` reply that [`Connection::probe`] read first.
-    #[doc(hidden)]
     fn info_field(&self, name: &str) -> Option<&str> {
         self.planner()?.info_field(name)
     }
 
     /// Records that the server has passed all checks, and that the connection is about to be used.
-    #[doc(hidden)]
     fn on_accepted(&self) {}
 
     /// Returns the `INFO` of a slot node's server, or that of its previous server with the given
     /// `run_id`. Returns `None` after an error, and for other kinds of node.
-    #[doc(hidden)]
     fn slot_server_info(&self, _previous: Option<Arc<str>>) -> BoxFuture<'_, Option<String>> {
         Box::pin(std::future::ready(None))
     }
 
     /// Returns the server's `repl-backlog-ttl` as read by [`Connection::probe`], or `None` if it is
     /// unknown.
-    #[doc(hidden)]
     fn backlog_ttl(&self) -> Option<Duration> {
         *self.planner()?.backlog_ttl.lock()
     }
@@ -180,7 +163,6 @@ pub trait Connection: Send + Sync {
     /// Makes the next call check for a failover and for evicted keys.
     ///
     /// The check runs even if the server has no replica and no eviction policy.
-    #[doc(hidden)]
     fn request_data_loss_check(&self) {
         if let Some(planner) = self.planner() {
             planner.request_data_loss_check();
@@ -188,7 +170,6 @@ pub trait Connection: Send + Sync {
     }
 
     /// Sets whether later calls only log evictions, instead of invalidating the membership record.
-    #[doc(hidden)]
     fn tolerate_evictions(&self, is_tolerated: bool) {
         if let Some(planner) = self.planner() {
             planner.monitor.tolerate_evictions(is_tolerated);
@@ -196,7 +177,6 @@ pub trait Connection: Send + Sync {
     }
 
     /// Sets whether the node list in effect has no other node.
-    #[doc(hidden)]
     fn set_only_node(&self, is_only_node: bool) {
         if let Some(planner) = self.planner() {
             planner.is_only_node.store(is_only_node, Ordering::Relaxed);
@@ -204,7 +184,6 @@ pub trait Connection: Send + Sync {
     }
 
     /// Returns the server's latest `evicted_keys` statistic, or `None` if it has reported none.
-    #[doc(hidden)]
     fn evicted_keys(&self) -> Option<u64> {
         self.planner()?.monitor.evicted_keys()
     }
@@ -399,12 +378,12 @@ pub enum ConnectionError {
     Closed(LinkError),
 }
 
-/// The facts about an [`LinkError`] that decisions depend on. Not offered to users.
-#[doc(hidden)]
+/// The facts about a [`LinkError`] that decisions depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ConnectionFailure {
+    /// The step that failed.
     pub step: ConnectionStep,
+    /// The kind of failure.
     pub cause: FailureCause,
 }
 
@@ -415,10 +394,8 @@ impl ConnectionFailure {
     }
 }
 
-/// The step in which a connection has failed. Not offered to users.
-#[doc(hidden)]
+/// The step in which a connection has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ConnectionStep {
     /// The login at a configured address.
     Login,
@@ -426,5 +403,6 @@ pub enum ConnectionStep {
     SentinelMajority,
     /// The connection to a primary that Redis Cluster or the Sentinels have announced.
     AnnouncedPrimary,
+    /// Any other step, or the use of an open connection.
     Other,
 }

@@ -18,6 +18,7 @@ pub use super::operands::{Key, ReleaseNotification};
 
 /// The precondition for copying a long hold to a node.
 pub enum CopyPrecondition {
+    /// The copy needs no precondition.
     Always,
     /// The node's routing table shows a migration in progress.
     Migrating,
@@ -29,11 +30,8 @@ pub enum CopyPrecondition {
 pub(crate) const HOLDER_CURSOR: char = '@';
 
 /// An operation that runs atomically on one Redis node.
-///
-/// A variant without field docs has a constructor below that describes them.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
+#[expect(missing_docs, reason = "a constructor below describes the undocumented fields")]
 pub enum Operation {
     /// Acquires an exclusive lock by setting its Redis key, unless another lease holds the lock.
     Acquire {
@@ -532,7 +530,7 @@ impl Operation {
     }
 
     /// Returns the requested TTL if the operation grants or extends a lease.
-    pub fn granted_ttl(&self) -> Option<Ttl> {
+    pub(crate) fn granted_ttl(&self) -> Option<Ttl> {
         match self {
             Self::Acquire { ttl, .. }
             | Self::HandOver { ttl, .. }
@@ -546,7 +544,7 @@ impl Operation {
     }
 
     /// Returns whether the operation only releases a lease. Such operations are sent first.
-    pub fn is_release(&self) -> bool {
+    pub(crate) fn is_release(&self) -> bool {
         matches!(self, Self::Release { .. } | Self::ReleaseShared { .. })
     }
 
@@ -571,7 +569,7 @@ impl Operation {
     /// Returns the secret lease values that this operation reads or writes.
     ///
     /// When a batch is reordered, a release of one of these values must stay behind this operation.
-    pub fn ordered_values(&self) -> impl Iterator<Item = &LockValue> {
+    pub(crate) fn ordered_values(&self) -> impl Iterator<Item = &LockValue> {
         let (one, other) = match self {
             Self::HandOver { old, new, .. }
             | Self::Adopt { old, new, .. }

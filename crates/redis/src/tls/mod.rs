@@ -13,7 +13,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 pub mod nodes;
 pub mod server;
 pub(crate) mod unverified;
-#[doc(hidden)]
 pub mod validity;
 pub(crate) mod validity_recorder;
 

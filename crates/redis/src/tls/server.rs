@@ -5,7 +5,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rustls::pki_types::CertificateDer;
@@ -88,13 +87,7 @@ impl ServerTls {
         self.state().config.clone()
     }
 
-    /// Returns the earliest expiry time in the proxy's certificate chain, as a Unix timestamp.
-    pub fn expiry(&self) -> Option<Duration> {
-        self.validity().map(|period| period.end)
-    }
-
     /// Returns the validity period of the certificate that expires first in the proxy's chain.
-    #[doc(hidden)]
     pub fn validity(&self) -> Option<ValidityPeriod> {
         self.state().validity
     }
@@ -224,7 +217,7 @@ mod tests {
         };
         fs::write(&files.cert, until(2100) + &until(2050)).unwrap();
         fs::write(&files.key, key.serialize_pem()).unwrap();
-        let expiry = ServerTls::open(files, AlpnProtocols::Both).unwrap().expiry().unwrap();
+        let expiry = ServerTls::open(files, AlpnProtocols::Both).unwrap().validity().unwrap().end;
         assert_eq!(expiry.as_secs(), 2_524_608_000, "2050-01-01");
     }
 

@@ -10,7 +10,6 @@ const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// The times between which a certificate is valid, as Unix timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ValidityPeriod {
     /// The certificate's `notBefore` time.
     pub start: Duration,

@@ -41,13 +41,16 @@ pub fn limit_unary<B>(request: Request<B>, budget: &Arc<MemoryBudget>) -> Reques
 }
 
 /// Applies the time and size limits to a unary Connect request body, which has no length prefix.
-pub fn limit_json<B>(request: Request<B>, budget: &Arc<MemoryBudget>) -> Request<LimitedBody<B>> {
+pub(crate) fn limit_json<B>(
+    request: Request<B>,
+    budget: &Arc<MemoryBudget>,
+) -> Request<LimitedBody<B>> {
     limit_unary(request, budget).map(|body| LimitedBody { is_json: true, ..body })
 }
 
 /// Applies the size limit and a longer time limit to a request body that can contain several
 /// messages.
-pub fn limit_streaming<B>(
+pub(crate) fn limit_streaming<B>(
     request: Request<B>,
     budget: &Arc<MemoryBudget>,
 ) -> Request<LimitedBody<B>> {

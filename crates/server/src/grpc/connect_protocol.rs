@@ -241,7 +241,7 @@ fn translate_headers(headers: &mut HeaderMap) -> Result<(), Status> {
 ///
 /// The body of a rejected request is read too. Many clients report a broken connection if the
 /// response arrives while they are still sending.
-pub async fn read_request<B>(
+pub(crate) async fn read_request<B>(
     method: Result<MethodDescriptor, ConnectRejection>,
     request: Request<B>,
 ) -> Result<(MethodDescriptor, Request<ResponseBody>), ConnectRejection>
@@ -262,19 +262,11 @@ where
     Ok((method, Request::from_parts(head, ResponseBody::Plain { message, status: false })))
 }
 
-/// Converts a unary gRPC response to a Connect JSON response.
-pub async fn encode_response(
-    method: &MethodDescriptor,
-    response: Response<ResponseBody>,
-) -> Response<ResponseBody> {
-    encode_response_as(Codec::Json, method, response).await
-}
-
 /// Converts a unary gRPC response to a Connect response. Errors are always encoded as JSON, even
 /// for a protobuf call.
 ///
 /// Keeps the response's extensions, because dropping them would release a newly granted lock.
-pub(super) async fn encode_response_as(
+pub(super) async fn encode_response(
     codec: Codec,
     method: &MethodDescriptor,
     response: Response<ResponseBody>,

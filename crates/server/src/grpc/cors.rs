@@ -26,7 +26,7 @@ const PREFLIGHT_MAX_AGE_SECS: &str = "7200";
 pub struct AllowedOrigins(Arc<[String]>);
 
 /// The value of the HTTP Origin header of a request that passed the CORS allowlist.
-pub struct AllowedOrigin(HeaderValue);
+pub(crate) struct AllowedOrigin(HeaderValue);
 
 impl AllowedOrigins {
     /// Creates an allowlist of exactly these origins.
@@ -39,7 +39,7 @@ impl AllowedOrigins {
     ///
     /// The proxy rejects other origins itself, because a browser skips CORS checks if the page's
     /// own hostname resolves to this proxy (DNS rebinding).
-    pub fn admit(&self, headers: &HeaderMap) -> Result<Option<AllowedOrigin>, Status> {
+    pub(crate) fn admit(&self, headers: &HeaderMap) -> Result<Option<AllowedOrigin>, Status> {
         let Some(origin) = headers.get(ORIGIN) else { return Ok(None) };
         if self.0.iter().any(|listed| origin == listed) {
             return Ok(Some(AllowedOrigin(origin.clone())));
@@ -56,7 +56,7 @@ impl AllowedOrigins {
 
 impl AllowedOrigin {
     /// Returns the response to a CORS preflight request, or `None` for any other request.
-    pub fn preflight<B>(&self, request: &Request<B>) -> Option<Response<ResponseBody>> {
+    pub(crate) fn preflight<B>(&self, request: &Request<B>) -> Option<Response<ResponseBody>> {
         if request.method() != Method::OPTIONS
             || !request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD)
         {
@@ -79,7 +79,7 @@ impl AllowedOrigin {
     }
 
     /// Adds the CORS headers that allow the calling page to read the response.
-    pub fn add_cors_headers(&self, headers: &mut HeaderMap) {
+    pub(crate) fn add_cors_headers(&self, headers: &mut HeaderMap) {
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, self.0.clone());
         // Required for browsers to use a client certificate.
         headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));

@@ -67,7 +67,7 @@ impl<S> FairReader<S> {
     /// disconnect is detected.
     ///
     /// Reading continues even if the next request is already buffered.
-    pub fn read_ahead(&mut self) {
+    pub(crate) fn read_ahead(&mut self) {
         self.reads_ahead = true;
     }
 }

@@ -21,11 +21,11 @@ use redlockd_api::admission::Permit;
 ///
 /// The wrapper lets the grants be stored in response extensions, which require `Clone`.
 #[derive(Clone)]
-pub struct PendingGrant(Arc<Mutex<Vec<Grant>>>);
+pub(crate) struct PendingGrant(Arc<Mutex<Vec<Grant>>>);
 
 impl PendingGrant {
     /// Wraps `grant` for insertion into a response's extensions.
-    pub fn new(grant: Grant) -> Self {
+    pub(crate) fn new(grant: Grant) -> Self {
         Self::all(vec![grant])
     }
 
@@ -43,7 +43,7 @@ impl PendingGrant {
 ///
 /// The grant moves from the response's extensions into the body. The body also holds the memory
 /// reservation and the permit until it is dropped.
-pub fn track_delivery<B>(
+pub(crate) fn track_delivery<B>(
     mut response: http::Response<B>,
     reservation: MemoryReservation,
     permit: Option<Permit>,

@@ -14,17 +14,17 @@ use tonic::body::Body;
 
 /// A request extension that records whether the client half-closed its stream cleanly.
 #[derive(Clone, Debug, Default)]
-pub struct HalfCloseFlag(Arc<AtomicBool>);
+pub(crate) struct HalfCloseFlag(Arc<AtomicBool>);
 
 impl HalfCloseFlag {
     /// Returns whether the client half-closed the stream, even if a reset followed.
-    pub fn is_orderly(&self) -> bool {
+    pub(crate) fn is_orderly(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// Adds a `HalfCloseFlag` extension to the request and wraps its body to set the flag.
-pub fn detect_half_close(request: http::Request<Body>) -> http::Request<Body> {
+pub(crate) fn detect_half_close(request: http::Request<Body>) -> http::Request<Body> {
     let flag = HalfCloseFlag::default();
     let mut request = request.map(|body| Body::new(HalfCloseDetector { body, flag: flag.clone() }));
     request.extensions_mut().insert(flag);

@@ -19,10 +19,10 @@ const SOFT_LIMIT: usize = 8 * 1024 * 1024;
 const HARD_LIMIT: usize = 2 * SOFT_LIMIT;
 
 /// Estimated memory use of one pending gRPC call, in bytes, excluding its payload.
-pub const CALL_OVERHEAD: usize = 8_192;
+pub(crate) const CALL_OVERHEAD: usize = 8_192;
 
 /// Estimated memory use of an unread response, in bytes, excluding its payload.
-pub const RESPONSE_OVERHEAD: usize = 1_024;
+pub(crate) const RESPONSE_OVERHEAD: usize = 1_024;
 
 /// The memory that one connection's incomplete requests and unread responses occupy.
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ pub struct MemoryReservation {
 
 impl MemoryReservation {
     /// Adds `bytes` to the reservation.
-    pub fn grow(&mut self, bytes: usize) {
+    pub(crate) fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
         let reserved = self.budget.reserved.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if reserved > HARD_LIMIT {

@@ -8,7 +8,6 @@ static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// Returns the client's timeout from the `grpc-timeout` header, or `None` if it is missing or
 /// invalid.
-#[doc(hidden)]
 pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
     grpc_timeout(headers.get(&TIMEOUT)?.to_str().ok()?)
 }

@@ -31,7 +31,7 @@ pub const MAX_MESSAGE_SIZE: usize = 64 * 1024;
 const RESPONSE_CHUNK_SIZE: usize = 16 * 1024;
 
 /// A type-erased error from an HTTP body.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Decodes a unary request, passes it to `serve` and encodes the response.
 ///
@@ -116,14 +116,14 @@ where
 /// A buffer that collects the data frames of a body. Avoids copying in the common case of a single
 /// frame.
 #[derive(Default)]
-pub struct BodyBuffer {
+pub(crate) struct BodyBuffer {
     first_frame: Bytes,
     joined: BytesMut,
 }
 
 impl BodyBuffer {
     /// Appends the data of the next frame.
-    pub fn push(&mut self, data: Bytes) {
+    pub(crate) fn push(&mut self, data: Bytes) {
         if self.bytes().is_empty() {
             self.first_frame = data;
         } else if !data.is_empty() {
@@ -150,7 +150,7 @@ impl BodyBuffer {
     }
 
     /// Returns all collected bytes.
-    pub fn into_bytes(self) -> Bytes {
+    pub(crate) fn into_bytes(self) -> Bytes {
         if self.joined.is_empty() { self.first_frame } else { self.joined.freeze() }
     }
 }

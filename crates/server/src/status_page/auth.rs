@@ -34,7 +34,7 @@ fn basic_auth_password(authorization: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns whether the request asks for JSON, by a `.json` path or by its `Accept` header.
-pub fn wants_json(path: &str, headers: &HeaderMap) -> bool {
+pub(crate) fn wants_json(path: &str, headers: &HeaderMap) -> bool {
     if path.ends_with(".json") {
         return true;
     }

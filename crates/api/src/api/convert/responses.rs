@@ -29,7 +29,7 @@ pub fn slot(id: &LockId) -> u32 {
 }
 
 /// Converts a lock mode to its protobuf enum value.
-pub fn proto_mode(mode: HoldMode) -> i32 {
+pub(crate) fn proto_mode(mode: HoldMode) -> i32 {
     match mode {
         HoldMode::Exclusive => proto::LockMode::Exclusive.into(),
         HoldMode::Shared => proto::LockMode::Shared.into(),
@@ -96,7 +96,7 @@ pub fn label(owner: Option<&OwnerLabel>) -> String {
 }
 
 /// Converts the result of a release to its protobuf enum.
-pub fn release_outcome(released: ReleaseOutcome) -> proto::ReleaseOutcome {
+pub(crate) fn release_outcome(released: ReleaseOutcome) -> proto::ReleaseOutcome {
     match released {
         ReleaseOutcome::Released => proto::ReleaseOutcome::Released,
         ReleaseOutcome::NotHeld => proto::ReleaseOutcome::NotHeld,
@@ -141,7 +141,7 @@ pub fn checked(lease: LeaseStatus, id: &LockId) -> proto::CheckResponse {
 }
 
 /// Returns the `NoToken` explanation for a lease that was granted without a fencing token.
-pub fn granted_without_token() -> proto::NoToken {
+pub(crate) fn granted_without_token() -> proto::NoToken {
     proto::NoToken { reason: "the lock was granted without a fencing token".to_owned() }
 }
 
@@ -267,7 +267,7 @@ pub fn at_risk(lease: LeaseAtRisk) -> proto::LeaseAtRisk {
 }
 
 /// Converts one held lock of a listing to its protobuf message.
-pub fn held_lock(held: ListedLock) -> proto::HeldLock {
+pub(crate) fn held_lock(held: ListedLock) -> proto::HeldLock {
     proto::HeldLock {
         name: held.name.as_str().to_owned(),
         owner: label(held.owner.as_ref()),

@@ -45,7 +45,7 @@ pub type AuditFields = Vec<(&'static str, Value)>;
 
 /// One audit log entry: an event name, its fields and a timestamp.
 #[derive(Clone, Debug)]
-pub struct AuditEntry {
+pub(crate) struct AuditEntry {
     event: &'static str,
     fields: JsonEncodedFields,
     /// The key that identifies duplicates of this entry, or `None` to disable deduplication.
@@ -107,7 +107,7 @@ impl AuditLog {
     }
 
     /// Returns whether lease events, such as grants and releases, are audited.
-    pub fn logs_leases(&self) -> bool {
+    pub(crate) fn logs_leases(&self) -> bool {
         self.leases
     }
 
@@ -167,7 +167,12 @@ impl AuditLog {
 
     /// Queues an audit entry that may repeat often. Repeats with the same `dedup_key` within ten
     /// seconds are written as a single entry with a count.
-    pub fn log_deduplicated(&self, event: &'static str, fields: AuditFields, dedup_key: String) {
+    pub(crate) fn log_deduplicated(
+        &self,
+        event: &'static str,
+        fields: AuditFields,
+        dedup_key: String,
+    ) {
         self.send(WriterCommand::Write(self.entry(event, fields, Some(dedup_key))));
     }
 

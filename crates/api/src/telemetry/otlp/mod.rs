@@ -30,9 +30,7 @@ mod export;
 
 use export::SpanSender;
 
-/// The rule that selects the requests to trace. This type is not offered to users.
-#[doc(hidden)]
-#[non_exhaustive]
+/// The rule that selects the requests to trace.
 pub struct SamplingRule {
     /// The fraction of traces to sample.
     pub ratio: f64,
@@ -60,27 +58,8 @@ pub struct Tracer {
 impl Tracer {
     /// Starts exporting spans to the collector at `endpoint`.
     ///
-    /// Requests without a `traceparent` header are traced with the probability `sample_ratio`.
     /// `proxy` becomes the `service.instance.id`.
     pub fn start(
-        endpoint: String,
-        sample_ratio: f64,
-        proxy: String,
-        env: Arc<dyn Env>,
-        metrics: Arc<Metrics>,
-    ) -> std::io::Result<Arc<Self>> {
-        Self::start_with(
-            endpoint,
-            SamplingRule { ratio: sample_ratio, follows_caller: true },
-            proxy,
-            env,
-            metrics,
-        )
-    }
-
-    /// Starts a tracer like [`Self::start`], with any sampling rule.
-    #[doc(hidden)]
-    pub fn start_with(
         endpoint: String,
         SamplingRule { ratio, follows_caller }: SamplingRule,
         proxy: String,
@@ -105,7 +84,7 @@ impl Tracer {
 
     /// Starts a trace for a request with these headers. The trace is inactive if the request is not
     /// sampled.
-    pub fn trace_request(self: &Arc<Self>, headers: &HeaderMap, received: Instant) -> Trace {
+    pub(crate) fn trace_request(self: &Arc<Self>, headers: &HeaderMap, received: Instant) -> Trace {
         let Some(parent) = caller_span(headers) else { return self.sample(received, None) };
         let is_sampled = match self.follows_caller {
             true => parent.is_sampled(),
@@ -116,7 +95,7 @@ impl Tracer {
 
     /// Starts a trace for one session message, if it is sampled. Each message gets its own trace,
     /// because a session can last indefinitely.
-    pub fn trace_session_message(self: &Arc<Self>, received: Instant) -> Trace {
+    pub(crate) fn trace_session_message(self: &Arc<Self>, received: Instant) -> Trace {
         self.sample(received, Some(Rpc::Session))
     }
 

@@ -112,14 +112,18 @@ impl Coordinator {
 
     /// Updates the cluster membership data that is stored on one node. Returns whether the node
     /// confirmed the change.
-    pub async fn change_record(&self, node: NodeIndex, change: MembershipRecordChange) -> bool {
+    pub(crate) async fn change_record(
+        &self,
+        node: NodeIndex,
+        change: MembershipRecordChange,
+    ) -> bool {
         let op = Operation::Record { key: RECORD_KEY.into(), change };
         let (reply, _) = ask(&self.links[node], op, &*self.env).await;
         reply == Reply::Yes
     }
 
     /// Returns an upper bound on all fencing tokens that this group has issued.
-    pub async fn token_upper_bound(&self) -> Result<u64, NoQuorum> {
+    pub(crate) async fn token_upper_bound(&self) -> Result<u64, NoQuorum> {
         if let FencingCounter::Designated(counter) = &self.counter {
             return counter.token_upper_bound().await.map_err(counter_error);
         }
@@ -150,7 +154,7 @@ impl Coordinator {
     }
 
     /// Raises the fencing counters on a quorum so that all future tokens exceed `above`.
-    pub async fn raise_all_tokens(&self, above: u64) -> Result<(), NoQuorum> {
+    pub(crate) async fn raise_all_tokens(&self, above: u64) -> Result<(), NoQuorum> {
         if let FencingCounter::Designated(fence) = &self.counter {
             return fence.raise_above(above).await.map_err(counter_error);
         }

@@ -11,9 +11,9 @@ use crate::coordinator::{
     Coordinator, FencingCounter, ReadinessCheck, ServerCause, ServerStatusSnapshot,
 };
 
-/// The cause of an [`Outage`], as documented at `OutageCause` in the API. Not offered to users.
-#[doc(hidden)]
+/// The cause of an [`Outage`], as documented at `OutageCause` in the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the proto file describes the variants")]
 pub enum OutageCause {
     ShuttingDown,
     NoQuorum,
@@ -29,14 +29,14 @@ pub enum OutageCause {
     PolicyConflict,
 }
 
-/// A condition that keeps a group from granting locks. Not offered to users.
-#[doc(hidden)]
+/// A condition that keeps a group from granting locks.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Outage {
+    /// The kind of outage.
     pub cause: OutageCause,
     /// The description for people.
     pub reasons: Vec<String>,
+    /// The quorum that a grant needs.
     pub quorum: Quorum,
     /// The number of nodes that can vote.
     pub voting: usize,
@@ -50,7 +50,7 @@ pub struct Outage {
 
 impl Outage {
     /// Returns the descriptions of all `outages`.
-    pub fn all_reasons(outages: &[Self]) -> Vec<String> {
+    pub(crate) fn all_reasons(outages: &[Self]) -> Vec<String> {
         outages.iter().flat_map(|outage| outage.reasons.clone()).collect()
     }
 }

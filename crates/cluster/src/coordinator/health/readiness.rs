@@ -18,9 +18,7 @@ const WRITE_PROBE_KEY: &str = "redlockd:about:probe";
 
 /// The outages that a readiness check ignores, because held leases survive them. Not offered to
 /// users.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ReadinessCheck {
     /// Whether a server may be out of memory.
     pub ignores_full: bool,

@@ -8,9 +8,9 @@ use redlockd_redis::node::link::write_probe::is_out_of_memory;
 
 use crate::coordinator::{ServerHealth, ServerStatusSnapshot};
 
-/// The cause of a server's health, as documented at `NodeCause` in the API. Not offered to users.
-#[doc(hidden)]
+/// The cause of a server's health, as documented at `NodeCause` in the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the proto file describes the variants")]
 pub enum ServerCause {
     Timeout,
     DnsTimeout,
@@ -46,13 +46,11 @@ impl ServerStatusSnapshot {
     }
 
     /// Returns the reason of [`Self::condition`] without the state and the remaining time.
-    #[doc(hidden)]
     pub fn reason(&self) -> String {
         self.condition_with(VoteStatus::reason).1
     }
 
     /// Returns why the server is not up, or `None` if it is.
-    #[doc(hidden)]
     pub fn cause(&self) -> Option<ServerCause> {
         Some(match (&self.status.reachability, &self.status.vote_status) {
             (Reachability::Silent | Reachability::Suspended, _) => ServerCause::Timeout,

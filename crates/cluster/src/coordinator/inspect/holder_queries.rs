@@ -73,7 +73,6 @@ impl LockStatus {
     /// Returns whether the lock was released but is still being kept unavailable.
     ///
     /// A holder requests this with the `keep_for` option of a release.
-    #[doc(hidden)]
     pub fn is_released(&self) -> bool {
         self.votes.iter().any(|(_, vote)| match vote {
             NodeLockState::Holder(stored) => stored.value.as_deref().is_some_and(is_minimum_hold),

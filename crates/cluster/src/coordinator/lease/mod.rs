@@ -156,7 +156,7 @@ impl Coordinator {
 
     /// Releases a lease that was never delivered to a client, without waiting for replies. Keys
     /// that cannot be deleted expire with their TTL.
-    pub fn release_undelivered(self: &Arc<Self>, id: &LockId) {
+    pub(crate) fn release_undelivered(self: &Arc<Self>, id: &LockId) {
         self.start(id, LeaseRequest::Release(ReleasedBy::Proxy, Duration::ZERO), false);
     }
 

@@ -33,7 +33,6 @@ use crate::coordinator::fanout::{ReplyWithMetadata, ask};
 use crate::coordinator::token::block_allocator::TokenBlockAllocator;
 
 /// The Redis key that stores the fencing token counter.
-#[doc(hidden)]
 pub const COUNTER_KEY: &str = "redlockd:fence:counter";
 
 /// The maximum number of tokens fetched in one request.
@@ -125,7 +124,6 @@ struct TokenBatch {
 
 /// Returns whether the counter has never been used, given the reply to an inspection of
 /// [`COUNTER_KEY`]. Returns `None` for a failure.
-#[doc(hidden)]
 pub fn counter_is_unused(reply: &Reply) -> Option<bool> {
     match reply {
         Reply::Absent => Some(true),
@@ -395,7 +393,7 @@ impl CounterServerClient {
     }
 
     /// Returns a number that is greater than every token issued so far.
-    pub async fn token_upper_bound(&self) -> Result<u64, NodeErrorKind> {
+    pub(crate) async fn token_upper_bound(&self) -> Result<u64, NodeErrorKind> {
         self.blocks.next().await
     }
 
@@ -403,7 +401,7 @@ impl CounterServerClient {
     ///
     /// Raises the end of the latest token block on the lock nodes, so that the counter server needs
     /// a new block.
-    pub async fn raise_above(&self, number: u64) -> Result<(), NodeErrorKind> {
+    pub(crate) async fn raise_above(&self, number: u64) -> Result<(), NodeErrorKind> {
         let owner = self
             .link
             .status()
@@ -423,7 +421,7 @@ impl CounterServerClient {
     ///
     /// `later` is the end of the newer block, which shows that another counter server has taken
     /// over. The hostname is resolved again.
-    pub fn on_stale_block(&self, later: u64) {
+    pub(crate) fn on_stale_block(&self, later: u64) {
         let known = self.min_block_end.fetch_max(later, Ordering::Relaxed);
         if known < later && !self.is_reconnecting() {
             self.state().resolved_at = Some(self.env.now());

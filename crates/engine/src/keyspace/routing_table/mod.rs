@@ -22,7 +22,7 @@ pub const DEFAULT_GROUP: &str = "default";
 pub const MAX_PREFIXES: usize = 64;
 
 /// The maximum length of a routing prefix in bytes.
-pub const MAX_PREFIX_BYTES: usize = 128;
+pub(crate) const MAX_PREFIX_BYTES: usize = 128;
 
 /// The assignment of a lock-name prefix to a node group.
 ///
@@ -253,7 +253,6 @@ impl RoutingTable {
     }
 
     /// Returns the table's version.
-    #[doc(hidden)]
     pub fn version(&self) -> u64 {
         self.number
     }

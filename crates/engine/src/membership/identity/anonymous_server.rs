@@ -10,7 +10,6 @@ use crate::quorum::NodeIndex;
 
 /// A setting that relies on the detection of restarts, which an anonymous server prevents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AnonymousServerConflict {
     /// The proxy's configuration lists another node.
     SeveralNodes,
@@ -55,7 +54,6 @@ impl MembershipView {
     }
 
     /// Returns the setting that keeps this proxy from using any anonymous server, if there is one.
-    #[doc(hidden)]
     pub fn excludes_anonymous_servers(&self) -> Option<AnonymousServerConflict> {
         if self.nodes.len() > 1 {
             return Some(AnonymousServerConflict::SeveralNodes);
@@ -68,7 +66,6 @@ impl MembershipView {
 
     /// Returns the reason why the node's anonymous server must not vote, or `None` if it may vote or
     /// is not anonymous.
-    #[doc(hidden)]
     pub fn anonymous_server_conflict(&self, node: NodeIndex) -> Option<AnonymousServerConflict> {
         if !self.is_anonymous(node) {
             return None;
@@ -85,7 +82,6 @@ impl MembershipView {
     }
 
     /// Checks that the only node would keep its vote under `policy`.
-    #[doc(hidden)]
     pub fn check_policy(&self, policy: DataLossPolicy) -> Result<(), SettingsError> {
         if policy == DataLossPolicy::Wait && self.is_anonymous(0) {
             return Err(SettingsError::Anonymous(self.cluster.nodes[0].clone()));

@@ -25,21 +25,18 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl MembershipView {
     /// Applies `nodes.cluster_id` and `nodes.on_data_loss`.
-    #[doc(hidden)]
     pub fn configure_identity(&mut self, id: Option<ClusterId>, policy: DataLossPolicy) {
         self.identity.configure(id);
         self.policy.configure(policy);
     }
 
     /// Applies `options`. Call this before any other method that concerns identities.
-    #[doc(hidden)]
     pub fn set_start_options(&mut self, options: StartOptions) {
         self.options = options;
     }
 
     /// Takes the cluster ID, the policy, the highest token and the incarnation IDs from the view
     /// that this one is to replace after a reload.
-    #[doc(hidden)]
     pub fn inherit_identity(&mut self, previous: &Self) {
         if mutant!("reload-forgets-the-cluster") {
             return;
@@ -64,7 +61,6 @@ impl MembershipView {
     /// `has_new_primary` returns whether a node was discovered on a server that `previous` does not
     /// use. The endpoint cannot show that for a slot, which has the same one in every Redis Cluster.
     /// `is_retry` is whether the same configuration was rejected before.
-    #[doc(hidden)]
     pub fn continues(
         &self,
         previous: &Self,
@@ -84,7 +80,6 @@ impl MembershipView {
 
     /// Returns whether the node's server has taken over from a replica whose `master_replid` is
     /// `replid`.
-    #[doc(hidden)]
     pub fn is_primary_of(&self, node: NodeIndex, replid: &str) -> bool {
         // Another database of the same server has the replication ID, but not the cluster ID.
         let has_cluster_id =
@@ -111,20 +106,17 @@ impl MembershipView {
     }
 
     /// Returns the cluster ID, or `None` if the proxy has not learned one.
-    #[doc(hidden)]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.identity.cluster_id()
     }
 
     /// Returns whether every listed node stores the cluster ID.
-    #[doc(hidden)]
     pub fn is_cluster_id_stored(&self) -> bool {
         let Some(id) = self.cluster_id() else { return false };
         self.members().all(|node| self.identity.stored_id(node) == Some(id))
     }
 
     /// Records that a connection attempt ended before the server's identity was read.
-    #[doc(hidden)]
     pub fn on_connect_failed(&mut self, node: NodeIndex) {
         self.needs_broadcast |= self.identity.is_awaited(node);
         self.identity.on_connect_failed(node);
@@ -133,7 +125,6 @@ impl MembershipView {
     /// Checks the identity of the server at the node's address. `sent` is the time of the request.
     ///
     /// After `Err`, the caller must neither write to the server nor pass its replies to this view.
-    #[doc(hidden)]
     pub fn on_identity(
         &mut self,
         node: NodeIndex,
@@ -222,13 +213,11 @@ impl MembershipView {
     }
 
     /// Returns the node's last endpoint, if the proxy needs to know whether it refuses connections.
-    #[doc(hidden)]
     pub fn endpoint_to_test(&self, node: NodeIndex) -> Option<Arc<str>> {
         self.identity.endpoint_to_test(node, &self.cluster.nodes)
     }
 
     /// Records the result of a connection attempt to [`Self::endpoint_to_test`].
-    #[doc(hidden)]
     pub fn on_endpoint_tested(
         &mut self,
         endpoint: Arc<str>,
@@ -239,13 +228,11 @@ impl MembershipView {
     }
 
     /// Returns the write that gives the node's refused server this node's name, if it is due.
-    #[doc(hidden)]
     pub fn due_rename(&self, node: NodeIndex) -> Option<IdentityUpdate> {
         self.identity.due_rename(node, &self.cluster.nodes[node])
     }
 
     /// Returns the writes that the node's accepted server needs, without the in-use entries.
-    #[doc(hidden)]
     pub fn due_identity_update(&self, node: NodeIndex, now: Duration) -> IdentityUpdate {
         let Some(reading) = self.identity.reading(node) else { return IdentityUpdate::default() };
 

@@ -297,7 +297,6 @@ impl MembershipView {
     }
 
     /// Returns the reason why the node's server is blocked, or `None` if it is not.
-    #[doc(hidden)]
     pub fn blocked_message(&self, node: NodeIndex) -> Option<String> {
         if !self.is_blocked(node) {
             return None;

@@ -55,7 +55,6 @@ impl MembershipView {
 
     /// Returns the in-use entries that this proxy refreshes. A proxy without a quorum has none, so
     /// that it cannot block a recovery.
-    #[doc(hidden)]
     pub fn own_in_use_entries(&self, probe_interval: Duration) -> Vec<InUseEntry> {
         let quorum = self.quorum();
         if !self.has_voting_quorum(quorum) {
@@ -81,15 +80,13 @@ impl MembershipView {
 
     /// Sets the configured address and the `run_id` of the counter server that this proxy relies
     /// on, or `None` if another server may take its place.
-    #[doc(hidden)]
     pub fn set_counter_in_use(&mut self, server: Option<(Arc<str>, Arc<str>)>) {
         self.counter_in_use = server;
     }
 
     /// Returns the address of a counter server that has the latest token block and is in use,
     /// unless that server has the given address or `run_id`.
-    #[doc(hidden)]
-    pub fn other_counter_in_use(&self, address: &str, run_id: &str) -> Option<Arc<str>> {
+    pub(crate) fn other_counter_in_use(&self, address: &str, run_id: &str) -> Option<Arc<str>> {
         let owner = TokenBlockEnd::parse(&self.latest_block.text)?.owner;
         let mut entries = self.members().filter_map(|node| Some(&self.in_use_on(node, "")?.0));
         let entry = entries.find(|entry| *entry.instance == *owner && *owner != *run_id)?;
@@ -98,7 +95,6 @@ impl MembershipView {
 
     /// Returns the reason why the counter server at `address` must not be used, with the remedy.
     /// Returns `None` if no [other counter server](Self::other_counter_in_use) is in use.
-    #[doc(hidden)]
     pub fn counter_conflict(&self, address: &str, run_id: &str) -> Option<String> {
         let other = self.other_counter_in_use(address, run_id)?;
         Some(format!(

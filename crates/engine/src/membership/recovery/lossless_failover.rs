@@ -20,8 +20,7 @@ const MAX_VOTE_AGE: Duration = Duration::from_secs(5);
 /// The longest round trip that still shows the new primary's clock precisely enough.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(250);
 
-/// The fields of a server's `INFO` that a proof needs. This type is not offered to users.
-#[doc(hidden)]
+/// The fields of a server's `INFO` that a proof needs.
 #[derive(Clone, Debug)]
 pub struct ReplicationReport {
     run_id: Arc<str>,
@@ -92,8 +91,7 @@ impl ReplicationReport {
     }
 }
 
-/// The condition of a lossless failover that does not hold. This type is not offered to users.
-#[doc(hidden)]
+/// The condition of a lossless failover that does not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnprovenFailover {
     /// The old primary's `INFO` could not be read.
@@ -148,7 +146,6 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
 impl MembershipView {
     /// Returns whether a failover can be proven lossless. Under the `resume` policy it cannot,
     /// because a third primary votes at once, and can thus issue tokens within `MAX_VOTE_AGE`.
-    #[doc(hidden)]
     pub fn accepts_failover_proof(&self) -> bool {
         if mutant!("proof-applies-under-resume") {
             return true;
@@ -160,7 +157,6 @@ impl MembershipView {
     /// first condition that does not hold. `text` is the membership record on `new`.
     ///
     /// Call this before [`Self::on_connected`], while the view still describes the old primary.
-    #[doc(hidden)]
     pub fn prove_lossless_failover(
         &self,
         node: NodeIndex,

@@ -40,7 +40,6 @@ pub enum ResumptionBlocker {
 impl MembershipView {
     /// Chooses the fewest quarantined nodes that complete a quorum. Returns `None` if too few can
     /// resume.
-    #[doc(hidden)]
     pub fn plan_quarantine_end(&self, now: Duration) -> Option<QuarantineEnd> {
         let quorum = self.list_quorum();
         if self.has_voting_quorum(quorum) {
@@ -80,7 +79,6 @@ impl MembershipView {
     }
 
     /// Returns the listed nodes that neither vote nor can resume.
-    #[doc(hidden)]
     pub fn resumption_blockers(&self, now: Duration) -> Vec<(NodeIndex, ResumptionBlocker)> {
         let quorum = self.list_quorum();
         let votes = |node| self.voters_in(quorum).any(|voter| voter == node);
@@ -94,7 +92,6 @@ impl MembershipView {
     /// because `node` cannot resume yet.
     ///
     /// A quorum without an empty node stores every lock that a quorum has granted.
-    #[doc(hidden)]
     pub fn outvotes(
         &self,
         plan: &QuarantineEnd,
@@ -150,7 +147,6 @@ impl MembershipView {
     }
 
     /// Lets the nodes of `plan` resume, if they can start to before `deadline`.
-    #[doc(hidden)]
     pub fn end_quarantine(&mut self, plan: &QuarantineEnd, deadline: Duration) {
         let quarantine_ms = self.quarantine_ms();
         for (node, known) in self.nodes.iter_mut().enumerate() {

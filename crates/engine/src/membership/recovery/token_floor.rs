@@ -20,7 +20,6 @@ pub(in crate::membership) struct SeenToken {
 
 impl MembershipView {
     /// Records a token or a base of the quorum counter.
-    #[doc(hidden)]
     #[inline]
     pub fn on_token(&mut self, number: u64, now: Duration) {
         // One corrupt bucket must not spread to all others.
@@ -33,7 +32,6 @@ impl MembershipView {
     ///
     /// The result allows for the tokens that other proxies have issued since, but grows no faster
     /// than a clock.
-    #[doc(hidden)]
     pub fn token_floor(&self, now: Duration) -> u64 {
         let SeenToken { number, seen_at } = self.highest_token;
         let allowance = now.saturating_sub(seen_at).min(MAX_ALLOWANCE);

@@ -23,7 +23,6 @@ const MAX_READING_GAP: Duration = Duration::from_secs(3);
 
 /// A stored setting on which a proxy can rely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Announcement {
     /// The stored node list.
     NodeList,
@@ -55,7 +54,6 @@ impl Announcement {
 
 /// One node's reply to a poll for an announcement.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct AnnouncementReading {
     /// The time until the announcement expires, or `None` if the node lacks it.
     pub ttl: Option<Duration>,
@@ -161,14 +159,12 @@ fn is_reliable(
 
 impl MembershipView {
     /// Returns the announcements that this proxy refreshes.
-    #[doc(hidden)]
     pub fn own_announcements(&self) -> Vec<Announcement> {
         let settings = self.settings_in_use().announcements();
         settings.chain(self.policy.announces_wait().then_some(Announcement::Wait)).collect()
     }
 
     /// Returns the announcements that keep this proxy from changing a stored setting.
-    #[doc(hidden)]
     pub fn opposing_announcements(&self) -> Vec<Announcement> {
         let may_change = !self.options.is_bootstrap_command;
         let policy = (may_change && self.wants_resume()).then_some(Announcement::Wait);
@@ -176,7 +172,6 @@ impl MembershipView {
     }
 
     /// Returns the incarnation ID in the node's membership record, or `None` if it has no record.
-    #[doc(hidden)]
     pub fn incarnation(&self, node: NodeIndex) -> Option<IncarnationId> {
         Some(self.record(node)?.id)
     }

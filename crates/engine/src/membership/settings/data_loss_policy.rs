@@ -27,7 +27,6 @@ const MAX_CLOCK_STEP_WAIT_MS: u64 = 1_000;
 
 impl MembershipView {
     /// Returns the policy in effect.
-    #[doc(hidden)]
     pub fn data_loss_policy(&self) -> DataLossPolicy {
         self.policy.in_effect()
     }
@@ -35,7 +34,6 @@ impl MembershipView {
     /// Returns whether a node keeps its vote when it evicts keys.
     ///
     /// A full cache evicts faster than a recovery can finish, and `resume` accepts lost locks.
-    #[doc(hidden)]
     #[inline]
     pub fn tolerates_evictions(&self) -> bool {
         if mutant!("wait-tolerates-evictions") {
@@ -48,7 +46,6 @@ impl MembershipView {
     }
 
     /// Returns this proxy's `nodes.on_data_loss` if the nodes are known to have another policy.
-    #[doc(hidden)]
     pub fn overridden_policy(&self) -> Option<DataLossPolicy> {
         self.policy.overridden()
     }
@@ -96,7 +93,6 @@ impl MembershipView {
     }
 
     /// Starts storing an operator's policy on the nodes.
-    #[doc(hidden)]
     pub fn set_data_loss_policy(&mut self, policy: DataLossPolicy) {
         let now_ms = self.nodes.iter().map(|known| known.node_ms()).max().unwrap_or_default();
         let version = now_ms.max(self.policy.version().saturating_add(1));
@@ -104,7 +100,6 @@ impl MembershipView {
     }
 
     /// Returns whether a quorum of the nodes stores the policy in effect.
-    #[doc(hidden)]
     pub fn is_policy_stored(&self) -> bool {
         let storing = self
             .members()
@@ -127,7 +122,6 @@ impl MembershipView {
     /// Returns the Unix time in microseconds above which a resumption must restart the tokens.
     ///
     /// The previous resumption may have used the clock of a node that does not respond now.
-    #[doc(hidden)]
     pub fn resumption_time_us(&self, now: Duration) -> u64 {
         if !self.resumes() && !self.members().any(|node| self.is_quarantine_ended(node)) {
             return 0;
@@ -145,7 +139,6 @@ impl MembershipView {
     ///
     /// A resumption can restart the tokens from the clock at any time, so no block may start ahead
     /// of the clock.
-    #[doc(hidden)]
     pub fn token_block_delay(&self, end: u64, now: Duration) -> Option<Duration> {
         if mutant!("token-blocks-outrun-the-clock") {
             return None;
@@ -184,7 +177,6 @@ impl MembershipView {
     ///
     /// The wait protects the leases that the step has expired. On the only node it also stops all
     /// locking, and `resume` accepts lost locks instead.
-    #[doc(hidden)]
     pub fn clock_step_wait_ms(&self, step_ms: u64) -> u64 {
         let resumes = self.resumes() && self.is_policy_stored();
         if resumes && self.has_one_node() { step_ms.min(MAX_CLOCK_STEP_WAIT_MS) } else { step_ms }
@@ -200,7 +192,6 @@ impl MembershipView {
 
     /// Returns the node's time in milliseconds at the latest clock step whose wait `resume` would
     /// shorten. Such a step can lose locks, although the incarnation ID stays.
-    #[doc(hidden)]
     pub fn last_long_clock_step(&self) -> Option<u64> {
         self.last_long_clock_step
     }

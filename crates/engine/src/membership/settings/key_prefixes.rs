@@ -113,14 +113,12 @@ fn split_field(record: &str) -> (&str, &str, &str) {
 }
 
 /// Returns the key prefixes that the text of a membership record lists, in order.
-#[doc(hidden)]
 pub fn listed_key_prefixes(record: &str) -> Vec<Arc<str>> {
     KeyPrefixes::parse(record).0.into_keys().collect()
 }
 
 impl MembershipView {
     /// Returns the key prefixes that the nodes' records list, in order.
-    #[doc(hidden)]
     pub fn stored_key_prefixes(&self) -> Vec<Arc<str>> {
         let stored = self.prefixes.0.keys().filter(|prefix| {
             self.nodes.iter().any(|known| known.extras().prefixes.0.contains_key(*prefix))
@@ -130,7 +128,6 @@ impl MembershipView {
 
     /// Returns the key prefixes that a recovery must scan: `own` and those of the other proxies.
     /// Omits a prefix that a shorter one already covers.
-    #[doc(hidden)]
     pub fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
         let mut prefixes: Vec<Arc<str>> = self.prefixes.0.keys().cloned().collect();
         if mutant!("recovery-covers-one-prefix") {

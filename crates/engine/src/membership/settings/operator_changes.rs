@@ -32,7 +32,6 @@ impl SettingFlags {
 
 /// The settings that one group's nodes store, as one proxy sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StoredSettings {
     /// The stored node list.
     pub nodes: Vec<Arc<str>>,
@@ -58,7 +57,6 @@ pub struct StoredSettings {
 
 /// The condition that a change of a stored setting is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SettingChangeBlocker {
     /// The proxies that are still configured with the stored value must stop.
     OtherProxies,
@@ -91,7 +89,6 @@ impl fmt::Display for SettingChangeBlocker {
 
 /// The reason why a stored setting cannot be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SettingsError {
     /// The requested node list is empty or too long. Contains its length.
     NodeCount(usize),
@@ -158,7 +155,6 @@ impl std::error::Error for SettingsError {}
 
 impl MembershipView {
     /// Returns the names of the configured nodes, in configuration order.
-    #[doc(hidden)]
     pub fn node_names(&self) -> &[Arc<str>] {
         &self.cluster.nodes
     }
@@ -166,7 +162,7 @@ impl MembershipView {
     /// Returns the stored settings that this proxy intends to overwrite with its configured values.
     ///
     /// Each change waits until no other proxy uses the stored value.
-    pub fn wanted_changes(&self) -> SettingFlags {
+    pub(crate) fn wanted_changes(&self) -> SettingFlags {
         let nodes = self.stored_list().is_some_and(|stored| self.wants_configured_list(stored));
         SettingFlags { nodes, max_ttl: self.settings.wants_configured_max_ttl() }
     }
@@ -337,7 +333,6 @@ impl StoredSettings {
     }
 
     /// Returns the number of nodes to add or remove in order to reach [`Self::target_nodes`].
-    #[doc(hidden)]
     pub fn steps_left(&self) -> usize {
         reconfiguration::difference(&self.nodes, self.target_nodes()).len()
     }
@@ -345,7 +340,6 @@ impl StoredSettings {
     /// Returns the time until the last node is added or removed, if nothing else delays that.
     ///
     /// Returns `None` if no step is left, or if the next step waits for an event such as a resync.
-    #[doc(hidden)]
     pub fn last_step_in(&self) -> Option<Duration> {
         let later_steps = u32::try_from(self.steps_left()).ok()?.checked_sub(1)?;
         match self.list_change.as_ref()? {

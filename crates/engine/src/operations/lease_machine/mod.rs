@@ -144,7 +144,6 @@ impl KeyStateMachine {
     ///
     /// A tombstone records the release instead. Without this call, a release waits until every node
     /// has replied or timed out.
-    #[doc(hidden)]
     pub fn skip_slow_nodes(&mut self, actions: &mut Vec<DriverAction>) {
         self.is_overdue = true;
         self.make_final(actions);

@@ -19,7 +19,6 @@ pub const MAX_INDEX_SIZE: usize = 100_000;
 pub type IndexUpdate = Vec<(Arc<str>, u64)>;
 
 /// Returns the number of members by which `update` shrinks an index, apart from the overflow marker.
-#[doc(hidden)]
 pub fn removed_members(update: &IndexUpdate) -> usize {
     let members = || update.iter().filter(|(member, _)| &**member != OVERFLOW_MARKER);
     let removed = members().filter(|(_, ms)| *ms == 0).count();
@@ -29,7 +28,7 @@ pub fn removed_members(update: &IndexUpdate) -> usize {
 
 impl HoldIndex {
     /// Returns whether a node's index has more than half of `limit` members.
-    pub fn needs_pruning(&self, limit: usize) -> bool {
+    pub(crate) fn needs_pruning(&self, limit: usize) -> bool {
         self.size() > limit / 2
     }
 

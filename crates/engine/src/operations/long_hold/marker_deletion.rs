@@ -18,7 +18,6 @@ fn are_all_nodes(voters: NodeSet, quorum: Quorum) -> bool {
 impl HoldIndex {
     /// Returns whether this index has the marker, and leads a repair under `key_prefix` to every
     /// leftover copy. `voters` are the nodes that voted on every page of it.
-    #[doc(hidden)]
     pub fn allows_marker_deletion(
         &self,
         key_prefix: &str,
@@ -36,7 +35,6 @@ impl LockValuesByNode<'_> {
     /// Returns whether all nodes have voted, and none can have a leftover copy under this key.
     ///
     /// A copy that lasts longer than `longest_lease_ms` is a hold, even without an index entry.
-    #[doc(hidden)]
     pub fn allows_marker_deletion(&self, longest_lease_ms: u64) -> bool {
         if !are_all_nodes(self.nodes.voters(Option::is_some), self.nodes.quorum()) {
             return false;

@@ -104,7 +104,7 @@ impl Hold {
 
     /// Returns this hold with its lease marked as released. Call this when the lease has expired.
     #[must_use]
-    pub fn without_lease(self) -> Self {
+    pub(crate) fn without_lease(self) -> Self {
         Self { value: self.value.in_form(LeaseForm::MinimumHold), ..self }
     }
 

@@ -16,7 +16,6 @@ const MIN_CHANGES: usize = 1_000;
 const BUSY_PAUSE_PER_CHANGE: Duration = Duration::from_millis(2);
 
 /// The thresholds that follow from the size of the hold index after a proxy's last repair.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct RepairThresholds {
     /// The capacity of a node's index.

@@ -37,7 +37,6 @@ impl MetadataKeyQuery {
     }
 
     /// Prefers the values that pass `is_preferred`, even to newer ones.
-    #[doc(hidden)]
     pub fn preferring(self, is_preferred: fn(&str) -> bool) -> Self {
         Self { is_preferred, ..self }
     }

@@ -12,10 +12,8 @@ use crate::tls::unverified::skip_verification;
 
 mod mistakes;
 mod options;
-#[doc(hidden)]
 pub mod topology;
 
-#[doc(hidden)]
 pub use options::UrlOptions;
 use topology::Topology;
 
@@ -69,22 +67,24 @@ pub enum Transport {
     },
 }
 
-/// The way in which a configured Redis server is found. Not offered to users.
-#[doc(hidden)]
+/// The way in which a configured Redis server is found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Location {
     /// The URL names the server itself.
     Fixed(Transport),
-    /// Redis Cluster or the Sentinels announce the server. `tls` also applies to the discovery.
-    Discovered { topology: Topology, tls: bool },
+    /// Redis Cluster or the Sentinels announce the server.
+    Discovered {
+        /// The members or Sentinels to ask.
+        topology: Topology,
+        /// Whether the discovery and the server use TLS.
+        tls: bool,
+    },
 }
 
-/// The location, database and credentials of one configured Redis server. Not offered to users.
-#[doc(hidden)]
+/// The location, database and credentials of one configured Redis server.
 #[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ServerAddress {
+    /// The server's address, or the source of that address.
     pub location: Location,
     /// The database number, 0 to 255.
     pub database: u8,
@@ -92,6 +92,7 @@ pub struct ServerAddress {
     pub username: Option<String>,
     /// The password for `AUTH`, if one is configured.
     pub password: Option<Password>,
+    /// The options in the URL's query.
     pub options: UrlOptions,
 }
 

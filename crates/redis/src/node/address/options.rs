@@ -10,7 +10,6 @@ const VERIFICATION_PARAMETERS: [(&str, &[&str], &[&str]); 3] = [
 
 /// The settings of a Redis URL besides its server, database and credentials.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UrlOptions {
     /// Whether TLS accepts any certificate.
     pub skips_verification: bool,

@@ -27,14 +27,12 @@ const SENTINEL_FORM: &str =
     "expected redis+sentinel://host:26379,host:26379,host:26379/SERVICE[/DATABASE]";
 
 /// The remedy for Sentinels that share one address, which cannot show that a majority agrees.
-#[doc(hidden)]
 pub const OWN_SENTINEL_ADDRESSES: &str = "Each Sentinel needs its own address: in place of a load \
     balancer or a Kubernetes Service, list the pods of a headless Service, as in \
     redis-0.redis-headless:26379";
 
 /// A hostname or IP address with a TCP port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct HostPort {
     /// The hostname or IP address. An IPv6 address has no brackets.
     pub host: String,
@@ -53,10 +51,8 @@ impl fmt::Display for HostPort {
 
 /// The Redis Cluster or Sentinel settings used to look up a node's current server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Topology {
     /// One hash slot of a Redis Cluster.
-    #[non_exhaustive]
     Slot {
         /// The slot that stores this node's keys.
         slot: u16,
@@ -66,7 +62,6 @@ pub enum Topology {
         seeds: Vec<HostPort>,
     },
     /// The primary of a service that Redis Sentinel monitors.
-    #[non_exhaustive]
     Sentinel {
         /// The service's name in the Sentinels' configuration.
         service: String,

@@ -15,7 +15,6 @@ use crate::tls::validity_recorder::ValidityRecorder;
 
 /// The validity periods of the chains that a new connection to one node uses.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct NodeCertificates {
     /// The proxy's chain, or `None` without a client certificate.
     pub client: Option<ValidityPeriod>,

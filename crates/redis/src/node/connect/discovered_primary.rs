@@ -8,7 +8,6 @@ use std::time::Duration;
 
 /// A node's primary server, as found through Redis Cluster or Sentinel when connecting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DiscoveredPrimary {
     /// The server's `host:port`.
     pub primary: Arc<str>,
@@ -40,7 +39,6 @@ impl DiscoveredPrimary {
 
 /// The reason why a Redis Cluster hash slot cannot currently be used as a lock node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum HashSlotProblem {
     /// The slot's keys are being moved to another server.
     #[error("the slot is migrating to another server")]

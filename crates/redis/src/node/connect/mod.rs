@@ -3,11 +3,9 @@
 //! [`redis`] implements [`super::Node`], and [`socket`] implements [`super::Connection`].
 
 mod accepted_passwords;
-#[doc(hidden)]
 pub mod certificates;
 mod current_server;
 pub(super) mod discovered_primary;
-#[doc(hidden)]
 pub mod discovery;
 mod dns_watch;
 pub(super) mod gateway_slot;

@@ -83,7 +83,6 @@ impl RedisNode {
     ///
     /// `tls` is required only for `rediss://` addresses. `is_lock_node` is false for the counter
     /// server.
-    #[doc(hidden)]
     pub fn new(
         address: &ServerAddress,
         tls: Option<Arc<NodeTls>>,
@@ -117,7 +116,6 @@ impl RedisNode {
     }
 
     /// Makes a slot node share the list of cluster members with the other slots of its URL.
-    #[doc(hidden)]
     pub fn sharing(mut self, members: &SharedMemberList) -> Self {
         if let Some(discovery) = &mut self.discovery {
             discovery.share(members);
@@ -138,7 +136,6 @@ impl RedisNode {
 
     /// Runs `attempt`, which connects to this node within a time limit. Repeats it if it has failed
     /// in a slow lookup, whose answer serves a later attempt.
-    #[doc(hidden)]
     pub async fn retry_while_dns_is_slow<T, E, Attempt>(
         &self,
         attempt: impl Fn() -> Attempt,
@@ -175,7 +172,6 @@ impl RedisNode {
 
     /// Describes each listed Sentinel that names no primary. Call it after a successful
     /// [`Self::open`].
-    #[doc(hidden)]
     pub async fn failed_sentinels(&self) -> Vec<String> {
         match &self.discovery {
             Some(discovery) => discovery.failed_sentinels().await,
@@ -294,7 +290,6 @@ impl RedisNode {
     }
 
     /// Opens a command connection like [`Node::connect`], but with a typed error.
-    #[doc(hidden)]
     pub fn open(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, LinkError>> {
         match &self.discovery {
             Some(discovery) => Box::pin(discovery.connect(self.endpoint.clone())),

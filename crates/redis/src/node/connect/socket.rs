@@ -34,7 +34,7 @@ use crate::node::{
 use crate::task::spawn_boxed;
 
 /// A command connection to a Redis server over TCP, TLS or a Unix socket.
-pub struct RedisConnection {
+pub(crate) struct RedisConnection {
     state: Arc<Mutex<SocketState>>,
     /// A lock that serializes calls in the order in which they are first polled.
     pub(super) calls: tokio::sync::Mutex<()>,

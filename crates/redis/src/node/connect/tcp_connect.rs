@@ -13,7 +13,7 @@ pub(super) const SLOW_LOOKUP: Duration = Duration::from_secs(2);
 
 /// Resolves `host` to an address that accepts connections. A single address is returned without
 /// testing it.
-pub async fn resolve_reachable(host: &str, port: u16) -> io::Result<SocketAddr> {
+pub(crate) async fn resolve_reachable(host: &str, port: u16) -> io::Result<SocketAddr> {
     let addresses = dns::resolve(host, port, SLOW_LOOKUP).await?;
     match addresses.as_slice() {
         [only] => Ok(*only),

@@ -4,7 +4,6 @@ use tokio::time::Instant;
 
 /// The latest eviction and resumption of one node that this proxy has observed.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct LossHistory {
     /// The time at which the server's eviction count last rose.
     pub evicted_at: Option<Instant>,

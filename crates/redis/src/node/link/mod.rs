@@ -42,7 +42,6 @@ mod reply_delivery;
 pub mod subscription;
 pub mod write_probe;
 
-#[doc(hidden)]
 pub use loss_history::LossHistory;
 
 /// The default maximum number of operations queued for one node.
@@ -122,19 +121,14 @@ pub trait LinkObserver: Send + Sync + 'static {
     /// A long hold is a lock key that outlives its lease.
     fn on_holds_restored(&self, _holds: u64) {}
     /// Reports that this proxy has proven a failover lossless.
-    #[doc(hidden)]
     fn on_lossless_failover(&self) {}
     /// Reports that this proxy has let the node vote without a resync or a quarantine.
-    #[doc(hidden)]
     fn on_resumed(&self) {}
     /// Reports that any proxy has resumed the node after earlier use, so it may have lost locks.
-    #[doc(hidden)]
     fn on_resumed_after_use(&self) {}
     /// Reports the number of keys that the server has evicted since the last report.
-    #[doc(hidden)]
     fn on_evictions(&self, _keys: u64) {}
     /// Reports that the server has begun to reject writes, or with `None` accepts them again.
-    #[doc(hidden)]
     fn on_write_refusal(&self, _error: Option<&str>) {}
 }
 
@@ -342,7 +336,6 @@ impl NodeLink {
     }
 
     /// Queues an operation for this node. See [`OperationQueue::submit`].
-    #[doc(hidden)]
     pub fn submit(
         &self,
         op: impl Into<Arc<Operation>>,
@@ -354,7 +347,6 @@ impl NodeLink {
 
     /// Queues an operation that acquires a lock, and reserves queue capacity for releasing the lock
     /// later. See [`OperationQueue::submit_acquire`].
-    #[doc(hidden)]
     pub fn submit_acquire(
         &self,
         op: impl Into<Arc<Operation>>,
@@ -366,7 +358,6 @@ impl NodeLink {
 
     /// Queues an operation, using the queue space that `permit` has reserved. See
     /// [`OperationQueue::submit_reserved`].
-    #[doc(hidden)]
     pub fn submit_reserved(
         &self,
         permit: QueuePermit,
@@ -498,15 +489,18 @@ impl NodeLink {
         self.observer.on_holds_restored(holds);
     }
 
+    /// Reports that this proxy has let the node vote without a resync or a quarantine.
     pub fn on_resumed(&self) {
         self.observer.on_resumed();
     }
 
+    /// Reports that any proxy has resumed the node after earlier use, so it may have lost locks.
     pub fn on_resumed_after_use(&self) {
         self.state().losses.resumed_at = Some(self.env.now());
         self.observer.on_resumed_after_use();
     }
 
+    /// Returns the node's latest eviction and resumption.
     pub fn loss_history(&self) -> LossHistory {
         self.state().losses
     }
@@ -587,7 +581,6 @@ impl NodeLink {
 
     /// Runs the connection like [`Self::run`] until `stop` completes and no call is in flight.
     /// Later operations fail at once.
-    #[doc(hidden)]
     pub async fn run_until(&self, stop: impl Future<Output = ()>) {
         let idle = async {
             stop.await;

@@ -122,8 +122,7 @@ pub struct QueuePermit {
 }
 
 /// An operation that is queued or in flight, with its reply handler.
-#[doc(hidden)]
-pub struct QueueEntry {
+pub(crate) struct QueueEntry {
     /// The operation, shared by all nodes that it is sent to.
     pub op: Arc<Operation>,
     /// The handler that receives the node's reply.
@@ -226,7 +225,6 @@ impl OperationQueue {
     ///
     /// If the queue is full or the node is unreachable, the handler immediately receives an unknown
     /// result. A release for an unreachable node stays queued, up to a limit.
-    #[doc(hidden)]
     pub fn submit(
         &self,
         op: impl Into<Arc<Operation>>,
@@ -244,7 +242,6 @@ impl OperationQueue {
     /// later. Returns `None` if the queue is full.
     ///
     /// Pass the returned permit to [`OperationQueue::submit_reserved`].
-    #[doc(hidden)]
     pub fn submit_acquire(
         &self,
         op: impl Into<Arc<Operation>>,
@@ -268,7 +265,6 @@ impl OperationQueue {
     }
 
     /// Queues an operation with a reserved permit, so it cannot fail for lack of capacity.
-    #[doc(hidden)]
     pub fn submit_reserved(
         &self,
         permit: QueuePermit,
@@ -398,8 +394,7 @@ impl OperationQueue {
 
     /// Waits until the queue is not empty, and returns up to `max` operations with lock releases
     /// first. Cancel safe.
-    #[doc(hidden)]
-    pub async fn next_entries(&self, max: usize) -> Vec<QueueEntry> {
+    pub(crate) async fn next_entries(&self, max: usize) -> Vec<QueueEntry> {
         // Let the tasks that the last replies woke run first, so that their operations join this
         // batch.
         if self.len() < MIN_EFFICIENT_BATCH {

@@ -52,7 +52,7 @@ struct SubscriptionState {
 
 /// The timeouts of a pub/sub connection.
 #[derive(Clone, Copy, Debug)]
-pub struct SubscriptionTimeouts {
+pub(crate) struct SubscriptionTimeouts {
     /// The timeout for opening the connection.
     pub connect: Duration,
     /// The timeout for a subscribe or unsubscribe command.

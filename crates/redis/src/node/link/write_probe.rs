@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The schedule and the latest result of the test writes to one server.
 #[derive(Debug, Default)]
-pub struct WriteProbe(Mutex<WriteProbeState>);
+pub(crate) struct WriteProbe(Mutex<WriteProbeState>);
 
 #[derive(Debug, Default)]
 struct WriteProbeState {
@@ -58,7 +58,7 @@ impl WriteProbe {
     }
 
     /// Returns the server's error if it rejected the last test write.
-    pub fn refused(&self) -> Option<Arc<str>> {
+    pub(crate) fn refused(&self) -> Option<Arc<str>> {
         self.state().refused.clone()
     }
 
@@ -80,7 +80,7 @@ impl WriteProbe {
     }
 
     /// Schedules an early test write, after an operation failed with a server error.
-    pub fn suspect(&self) {
+    pub(crate) fn suspect(&self) {
         self.state().suspected = true;
     }
 

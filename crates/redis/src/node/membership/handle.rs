@@ -222,7 +222,7 @@ impl MembershipHandle {
     }
 
     /// Returns whether any node of the group is still recovering.
-    pub fn has_recovering_nodes(&self) -> bool {
+    pub(crate) fn has_recovering_nodes(&self) -> bool {
         self.membership.members().has_unsettled_nodes()
     }
 
@@ -230,14 +230,14 @@ impl MembershipHandle {
     ///
     /// The operator has asked to set up a new cluster, so the nodes must hold no fencing token
     /// counters from an earlier one.
-    pub fn may_be_new(&self) -> bool {
+    pub(crate) fn may_be_new(&self) -> bool {
         self.membership.members().may_be_new()
     }
 
     /// Records whether the node has never been used.
     ///
     /// A used node still stores fencing token counters from an earlier cluster.
-    pub fn set_unused(&self, untouched: bool) {
+    pub(crate) fn set_unused(&self, untouched: bool) {
         self.membership
             .update_bootstrap_state(|members| members.on_node_counters(self.node, untouched));
     }
@@ -290,12 +290,12 @@ impl MembershipHandle {
     }
 
     /// Waits until an immediate health check of the node is requested.
-    pub async fn probe_requested(&self) {
+    pub(crate) async fn probe_requested(&self) {
         self.membership.probe_requests[self.node].notified().await;
     }
 
     /// Returns whether the node may vote, according to its latest reply.
-    pub fn may_vote(&self) -> bool {
+    pub(crate) fn may_vote(&self) -> bool {
         let members = self.membership.members();
         members.votes_in(self.node, members.quorum())
     }

@@ -155,6 +155,7 @@ impl SharedMembershipState {
         }
     }
 
+    /// Returns the cluster's ID, or `None` until it is known.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         let bits = self.cluster_id.load(Ordering::Relaxed);
         (bits != 0).then(|| ClusterId::new(bits))
@@ -171,12 +172,12 @@ impl SharedMembershipState {
     /// A view is read-only until the proxy switches to its addresses, so that a rejected
     /// configuration changes no record. It is read-only again after the next switch, so that it
     /// cannot bring back a replaced server.
-    #[doc(hidden)]
     pub fn set_read_only(&self, is_read_only: bool) {
         self.is_read_only.store(is_read_only, Ordering::Relaxed);
         self.call_all();
     }
 
+    /// Returns whether this view writes no membership records.
     pub fn is_read_only(&self) -> bool {
         self.is_read_only.load(Ordering::Relaxed)
     }
@@ -187,13 +188,11 @@ impl SharedMembershipState {
     }
 
     /// Applies the `nodes.failover_margin` setting. See [`MembershipView::set_failover_margin`].
-    #[doc(hidden)]
     pub fn set_failover_margin(&self, margin: Duration) {
         self.members().set_failover_margin(margin);
     }
 
     /// Applies `options`. Call this before [`Self::check_identities`].
-    #[doc(hidden)]
     pub fn set_start_options(&self, options: StartOptions) {
         self.members().set_start_options(options);
     }
@@ -202,7 +201,6 @@ impl SharedMembershipState {
     ///
     /// `id` and `policy` are the configured values. `previous` is the state that this one is to
     /// replace after a reload, which makes this one read-only until the switch.
-    #[doc(hidden)]
     pub fn check_identities(
         &self,
         id: Option<ClusterId>,

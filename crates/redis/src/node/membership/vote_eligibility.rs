@@ -23,7 +23,7 @@ pub struct VoteEligibility {
 impl VoteEligibility {
     /// Creates a `VoteEligibility` that accepts every reply. Used for the counter server, which
     /// needs no membership checks.
-    pub fn for_counter_server(replies: &BatchReplies) -> Self {
+    pub(crate) fn for_counter_server(replies: &BatchReplies) -> Self {
         let block_end = TokenBlockEnd::parse(&replies.block).map_or(0, |end| end.number);
         let vote = Ok(MembershipProof { block_end, ..MembershipProof::default() });
         Self {

@@ -37,7 +37,6 @@ pub(super) const STATISTICS_READS: usize = 3;
 /// The failover and eviction detection state of one Redis address. All connections to that address
 /// share it.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct SharedDataLossState {
     /// The address, for logs.
     label: String,

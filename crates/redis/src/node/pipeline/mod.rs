@@ -54,7 +54,6 @@ use super::{
 use acquire_transaction::{
     AcquireTransaction, AcquireTransactionState, TransactionSupport, bucket_of,
 };
-#[doc(hidden)]
 pub use data_loss_detection::SharedDataLossState;
 use data_loss_detection::{DataLossDetector, STATISTICS_READS};
 
@@ -154,13 +153,11 @@ impl PipelinePlanner {
 
     /// Makes the next call check for a failover and for evicted keys. See
     /// [`Connection::request_data_loss_check`](super::Connection::request_data_loss_check).
-    #[doc(hidden)]
     pub fn request_data_loss_check(&self) {
         self.monitor.request_check();
     }
 
     /// Sets the state that all connections to this Redis address share. Call this before the probe.
-    #[doc(hidden)]
     pub fn share_data_loss_state(&mut self, state: Arc<SharedDataLossState>) {
         self.monitor = DataLossDetector::new(state);
     }
@@ -193,7 +190,6 @@ impl PipelinePlanner {
     }
 
     /// Runs a batch of operations. An error means that the outcome of every operation is unknown.
-    #[doc(hidden)]
     pub async fn execute(
         &self,
         wire: &impl CommandTransport,

@@ -13,7 +13,6 @@ impl PipelinePlanner {
     ///
     /// `serves_slot` means that the node is a Redis Cluster hash slot. The result then does not
     /// report cluster mode, which would make the server unusable.
-    #[doc(hidden)]
     pub async fn probe(
         &self,
         wire: &impl CommandTransport,

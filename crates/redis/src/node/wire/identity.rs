@@ -1,6 +1,4 @@
 //! Encodes and decodes the operation that reads and updates a server's identity (`identity.lua`).
-//!
-//! This module is internal, and is not offered to users.
 
 use std::sync::Arc;
 use std::time::Duration;

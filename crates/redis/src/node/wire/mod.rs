@@ -1,7 +1,6 @@
 //! The formats of the commands, scripts, replies and messages that the proxy exchanges with Redis.
 
 pub(super) mod database_events;
-#[doc(hidden)]
 pub mod identity;
 pub mod pubsub_messages;
 pub mod resp;

@@ -79,6 +79,7 @@ impl<'a> WaiterWakeupMessage<'a> {
 pub struct GrantedRetry {
     /// The hash of the lock name and the request ID.
     pub request: u128,
+    /// The number of the attempt that acquired the lease.
     pub attempt: u32,
 }
 

@@ -62,7 +62,7 @@ pub(super) fn write_joined_string(out: &mut Vec<u8>, prefix: &[u8], word: &[u8])
 }
 
 /// Writes a number as a decimal bulk string.
-pub fn write_number(out: &mut Vec<u8>, number: u64) {
+pub(crate) fn write_number(out: &mut Vec<u8>, number: u64) {
     write_bulk_string(out, itoa::Buffer::new().format(number).as_bytes());
 }
 

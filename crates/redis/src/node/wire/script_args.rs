@@ -34,7 +34,7 @@ impl<'a> ScriptStep<'a> {
 }
 
 /// The keys that every batch reads: the membership record and the highest reserved fencing token.
-pub const HEAD_KEYS: [&str; 2] = [RECORD_KEY, BLOCK_KEY];
+pub(crate) const HEAD_KEYS: [&str; 2] = [RECORD_KEY, BLOCK_KEY];
 
 /// Returns the `KEYS` for the Lua script that runs a batch of operations.
 pub(in crate::node) fn batch_keys<'a>(
@@ -50,7 +50,7 @@ pub const MAX_BATCH: usize = 512;
 
 /// One `ARGV` entry of a Lua script call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ScriptArg<'a> {
+pub(crate) enum ScriptArg<'a> {
     /// A string argument.
     Text(&'a str),
     /// An integer argument, sent in decimal.

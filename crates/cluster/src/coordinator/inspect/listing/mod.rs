@@ -217,7 +217,7 @@ impl Coordinator {
     ///
     /// `shard_for` maps a lock name to the coordinator that knows the lock's fencing token and
     /// waiter count.
-    pub async fn list_for<'a>(
+    pub(crate) async fn list_for<'a>(
         &self,
         spec: &LockPageQuery,
         shard_for: impl Fn(&LockName) -> &'a Self,
