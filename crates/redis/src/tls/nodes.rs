@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use redlock_types::tls_error::{self, TlsOptionNames, TlsProblem};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
-use x509_parser::time::ASN1Time;
 
 use super::validity::ValidityPeriod;
 use super::{TlsError, add_ca_certificates, certificates, file_error, private_key};
@@ -144,7 +143,7 @@ fn describe_date_error(error: &rustls::Error) -> Option<String> {
         CertificateError::NotValidYetContext { not_before, .. } => ("not valid until", not_before),
         _ => return None,
     };
-    let time = ASN1Time::from_timestamp(time.as_secs().try_into().ok()?).ok()?;
+    let time = der::DateTime::from_unix_duration(Duration::from_secs(time.as_secs())).ok()?;
     Some(format!("invalid peer certificate: certificate {problem} {time}"))
 }
 

@@ -1,9 +1,11 @@
 //! The validity period of a certificate chain, and the time at which its expiry needs a warning.
 
+use std::iter;
 use std::time::Duration;
 
+use der::asn1::{AnyRef, GeneralizedTime, UtcTime};
+use der::{Decode, Reader, SliceReader, Tag, Tagged};
 use rustls::pki_types::CertificateDer;
-use x509_parser::time::ASN1Time;
 
 /// The longest time before a certificate's expiry at which a warning is due.
 const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -24,10 +26,11 @@ impl ValidityPeriod {
     }
 
     pub(super) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-        let unix = |time: ASN1Time| Duration::from_secs(time.timestamp().max(0).unsigned_abs());
-        let validity = parsed.validity();
-        Some(Self { start: unix(validity.not_before), end: unix(validity.not_after) })
+        let signed_part = fields(AnyRef::from_der(certificate).ok()?).next()?;
+        // The signature algorithm and the issuer are the two earlier sequences (RFC 5280, 4.1).
+        let validity = fields(signed_part).filter(|field| field.tag() == Tag::Sequence).nth(2)?;
+        let mut times = fields(validity).map(unix_time);
+        Some(Self { start: times.next()?.unwrap_or_default(), end: times.next()?? })
     }
 
     /// Returns whether the certificate has expired or should have been renewed at the time `now`.
@@ -37,6 +40,18 @@ impl ValidityPeriod {
         let lifetime = self.end.saturating_sub(self.start);
         now + MAX_WARNING_PERIOD.min(lifetime / 25) > self.end
     }
+}
+
+/// Returns the fields of a DER sequence, up to the first malformed one.
+fn fields(sequence: AnyRef<'_>) -> impl Iterator<Item = AnyRef<'_>> {
+    let mut reader = SliceReader::new(sequence.value()).ok();
+    iter::from_fn(move || reader.as_mut()?.decode().ok())
+}
+
+/// Converts a certificate's time to a Unix timestamp, or to `None` if it is before 1970.
+fn unix_time(time: AnyRef<'_>) -> Option<Duration> {
+    let short = time.decode_as::<UtcTime>().map(|time| time.to_unix_duration());
+    short.or_else(|_| time.decode_as::<GeneralizedTime>().map(|time| time.to_unix_duration())).ok()
 }
 
 #[cfg(test)]
@@ -63,6 +78,23 @@ mod tests {
 
         let period = ValidityPeriod::of_chain(&[certificate(1970, 1971)]);
         assert_eq!(period, Some(ValidityPeriod { start: Duration::ZERO, end: days(365) }));
+    }
+
+    #[test]
+    fn a_period_can_start_before_1970_and_end_after_2049() {
+        let period = ValidityPeriod::of(&certificate(1960, 2050));
+        assert_eq!(
+            period,
+            Some(ValidityPeriod { start: Duration::ZERO, end: days(80 * 365 + 20) })
+        );
+    }
+
+    #[test]
+    fn a_truncated_certificate_has_no_period() {
+        let whole = certificate(2000, 2001);
+        for length in 0..whole.len() {
+            assert_eq!(ValidityPeriod::of(&whole[..length].into()), None, "{length}");
+        }
     }
 
     #[test]
