@@ -22,9 +22,11 @@ lint-scripts: $(VENV)/ready
 deny: $(DENY)
 	$(DENY) --locked check bans licenses sources
 
+# --all-targets omits the targets with `test = false`, even if they are named.
 clippy: tests/fuzz/Cargo.lock
 	@tools/need c++=g++
-	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients --test topologies -- -D warnings
+	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets -- -D warnings
+	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --test clients --test topologies -- -D warnings
 	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --no-default-features --lib -- -D warnings
 	$(CARGO) clippy --config $(COLD_BUILD_CONFIG) --manifest-path tests/fuzz/Cargo.toml --target-dir $(TARGET) -- -D warnings
 
