@@ -167,9 +167,9 @@ impl Cluster {
             self.view.complete_handoff(&handoff);
         }
         for recovering in self.view.recovering_nodes(self.now) {
-            self.view.may_lack_leases(recovering.node, &recovering.mark, self.now);
+            self.view.may_lack_leases(recovering.node, &recovering.recovery_id, self.now);
             if let Some(change) =
-                self.view.admission_change(recovering.node, &recovering.mark, None)
+                self.view.admission_change(recovering.node, &recovering.recovery_id, None)
             {
                 self.apply(recovering.node, change);
             }

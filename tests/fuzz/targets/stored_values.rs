@@ -97,7 +97,7 @@ fn check_wait_report(text: &str) {
         assert_eq!(WaitReport::read(&report.write(), 0), report);
     }
     for cycle in find_cycles(&[report]) {
-        assert!(cycle.victim().is_none_or(|victim| victim.waiter.refuses));
+        assert!(cycle.victim().is_none_or(|victim| victim.waiter.aborts_on_deadlock));
     }
 }
 

@@ -23,7 +23,6 @@ const SERVER_RULES: DependencyRules = &[
 const API_RULES: DependencyRules = &[
     ("build_profile", &[]),
     ("stored_settings", &[]),
-    ("test_env", &[]),
     ("telemetry", &[]),
     ("toml_syntax", &[]),
     ("admission", &[]),

@@ -35,7 +35,7 @@ async fn assert_all_calls_fail(cluster: &RedisCluster, expected: &str, fault: im
     cluster.command(primary, &["CONFIG", "RESETSTAT"]).unwrap();
 
     let address = ServerAddress::parse_nodes(&cluster.url()).unwrap().remove(0);
-    let node = RedisNode::for_address(&address, None, TEST_TIMEOUT, true);
+    let node = RedisNode::new(&address, None, TEST_TIMEOUT, true);
     let mut connections = Vec::new();
     for kind in ["SET", "transaction", "release script", "batch script"] {
         let connection = node.connect().await.unwrap();

@@ -156,7 +156,7 @@ impl CallerResourceUsage {
         Self { state: self.state.clone(), limits: Some(Arc::new(limits)) }
     }
 
-    /// Checks that the caller is below its identity's limit for the resource `pool`.
+    /// Checks that the caller is below its identity's limit for the resource `resource`.
     ///
     /// `own` is the number of units of that resource that the caller already uses.
     fn check_limit(&self, resource: LimitedResource, own: usize) -> Result<(), LimitExceeded> {
@@ -485,7 +485,7 @@ mod tests {
     }
 
     fn with_limit(bound: usize) -> Arc<AdmissionControl> {
-        let env = Arc::new(crate::test_env::TokioClockEnv);
+        let env = Arc::new(redlockd_redis::node::time_and_random::TokioClockEnv);
         let metrics = redlockd_redis::metrics::Registry::new().unwrap().metrics(&[], None);
         AdmissionControl::new(bound, bound, env, Arc::new(metrics))
     }

@@ -97,7 +97,7 @@ fn shorten_ttl(ttl: Ttl, by: Duration) -> Ttl {
 mod tests {
     use std::cell::Cell;
 
-    use crate::test_env::TokioClockEnv;
+    use redlockd_redis::node::time_and_random::TokioClockEnv;
 
     use super::*;
 

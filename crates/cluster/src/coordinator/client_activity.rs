@@ -124,13 +124,13 @@ impl ClientActivity {
 
 #[cfg(test)]
 mod tests {
-    use redlockd_redis::node::time_and_random::SystemEnv;
+    use redlockd_redis::node::time_and_random::TokioClockEnv;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn multiple_clients_are_reported_for_one_second_after_the_client_changes() {
-        let company = ClientActivity::new(Arc::new(SystemEnv));
+        let company = ClientActivity::new(Arc::new(TokioClockEnv));
         for _ in 0..3 {
             company.record_activity(7);
             assert!(!company.has_multiple_clients());
@@ -148,7 +148,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn resume_delay_is_bounded_when_no_permit_is_available() {
-        let company = Arc::new(ClientActivity::new(Arc::new(SystemEnv)));
+        let company = Arc::new(ClientActivity::new(Arc::new(TokioClockEnv)));
         let _all_permits = company.resume_permits.acquire_many(MAX_RESUMES_PER_YIELD as u32).await;
         for (herd, pause_s, waits_ms) in [(20_000, 60, 2_000), (20_000, 2, 1_000), (51, 60, 10)] {
             let began = company.now();

@@ -99,7 +99,7 @@ impl NodeGroupRouter {
         self.all.len() == 1 && self.routing.changes() == 0
     }
 
-    /// Acquires a lock in the group that serves it. See [`Coordinator::acquire_lock`].
+    /// Acquires a lock in the group that serves it. See [`Coordinator::acquire`].
     pub async fn acquire(&self, spec: AcquireRequest) -> Result<Grant, AcquireError> {
         if self.is_single_group() && spec.options.hold_for.is_none() {
             return self.default_group().shard_for(&spec.name).acquire(spec).await;

@@ -78,7 +78,7 @@ impl Bootstrap {
         matches!(self.state, BootstrapState::Confirmed(_))
     }
 
-    /// Returns whether `joining` is the node's initial recovery in a verified new cluster.
+    /// Returns whether `recovery` is the node's initial recovery in a verified new cluster.
     pub(super) fn covers(&self, node: NodeIndex, recovery: &RecordedRecovery) -> bool {
         matches!(&self.state, BootstrapState::Confirmed(ids) if ids[node] == recovery.recovery_id)
     }

@@ -129,7 +129,7 @@ pub struct MembershipRecord {
     /// The ID of this node's current incarnation. The node gets a new ID whenever it starts to
     /// recover from a possible data loss.
     ///
-    /// The ID is stored separately from the list of all nodes' IDs (`seats`). Otherwise a replaced
+    /// The ID is stored separately from the list of all nodes' IDs (`incarnations`). Otherwise a replaced
     /// server could mistake its successor's ID in that list for its own.
     pub id: IncarnationId,
     /// The latest known incarnation ID of each node, in the order of `nodes`. A node's ID changes
@@ -325,7 +325,7 @@ impl MembershipRecord {
             counter: FencingCounterKind::parse(fields.get("counter")?)?,
             listed_ms: fields.number("listed_ms")?,
             id,
-            incarnations: incarnations,
+            incarnations,
             replid: fields.get("replid").unwrap_or_default().into(),
             previous_nodes,
             group: fields.get("group").unwrap_or_default().into(),

@@ -69,3 +69,28 @@ impl Env for SystemEnv {
         u128::from_be_bytes(bytes)
     }
 }
+
+/// The environment for tests. It follows Tokio's clock, which a test can pause.
+pub struct TokioClockEnv;
+
+impl Env for TokioClockEnv {
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep_until(deadline))
+    }
+
+    fn wall_clock(&self) -> SystemTime {
+        SystemEnv.wall_clock()
+    }
+
+    fn random(&self) -> u64 {
+        SystemEnv.random()
+    }
+
+    fn secret(&self) -> u128 {
+        SystemEnv.secret()
+    }
+}

@@ -174,7 +174,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FairReader<S> {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use crate::test_env::TokioClockEnv;
+    use redlockd_redis::node::time_and_random::TokioClockEnv;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

@@ -71,7 +71,7 @@ impl Coordinator {
         };
         if is_due {
             *published_at = if queues.is_empty() { None } else { Some(now) };
-            let report = WaitReport { proxy: self.name().to_owned(), queues: queues };
+            let report = WaitReport { proxy: self.name().to_owned(), queues };
             self.publish_report(report.write(), now);
         }
 
@@ -129,7 +129,7 @@ impl Coordinator {
         }
 
         let queues = self.wait_queues.all_waits(self.env.now(), self.wall_ms());
-        let here = WaitReport { proxy: self.name().to_owned(), queues: queues };
+        let here = WaitReport { proxy: self.name().to_owned(), queues };
         let reports: Arc<[WaitReport]> =
             std::iter::once(here).chain(self.read_other_reports().await).collect();
         *cached = Some((self.env.now(), reports.clone()));

@@ -45,15 +45,15 @@ impl SharedTimer {
 
 #[cfg(test)]
 mod tests {
-    use redlockd_redis::node::time_and_random::SystemEnv;
+    use redlockd_redis::node::time_and_random::TokioClockEnv;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn only_close_deadlines_share_a_timer() {
         let (timer, start) = (SharedTimer::default(), Instant::now());
-        let [first, close, far] =
-            [5, 6, 7].map(|ms| timer.shortly_before(&SystemEnv, start + Duration::from_millis(ms)));
+        let [first, close, far] = [5, 6, 7]
+            .map(|ms| timer.shortly_before(&TokioClockEnv, start + Duration::from_millis(ms)));
         assert!(first.ptr_eq(&close) && !first.ptr_eq(&far));
     }
 
@@ -61,7 +61,7 @@ mod tests {
     async fn each_sleep_ends_at_its_own_deadline() {
         let (timer, start) = (&SharedTimer::default(), Instant::now());
         let sleeps = [5, 6, 5, 4, 9].map(Duration::from_millis).map(|time| async move {
-            timer.sleep_until(&SystemEnv, start + time).await;
+            timer.sleep_until(&TokioClockEnv, start + time).await;
             assert_eq!(Instant::now() - start, time);
         });
         futures::future::join_all(sleeps).await;

@@ -46,7 +46,7 @@ impl NodeLink {
     /// Waits for the call that carries `batch`. Returns whether it timed out, and its result.
     ///
     /// Runs `on_timeout` at the call timeout, and from then on fails the operations that wait no
-    /// longer. Reports the connection as closed at the `replace` timeout.
+    /// longer. Reports the connection as closed at the `reconnect_after` timeout.
     pub(super) async fn wait_for(
         &self,
         mut call: BoxFuture<'_, Result<BatchReplies, ConnectionError>>,
