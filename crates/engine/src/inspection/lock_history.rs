@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::fencing::Token;
+use crate::lease::identity::lease_id;
 use crate::lease::renewal_schedule::CompactInstant;
 use crate::lease::{LockValue, OwnerLabel};
 
@@ -75,6 +76,19 @@ impl LockActivity {
             LockActivityKind::Granted | LockActivityKind::HandedOver | LockActivityKind::Released
         );
         !is_routine || self.lasted >= Self::NOTABLE_DURATION
+    }
+
+    /// Returns whether both events revoke one lease, by the same caller and for the same reason.
+    fn is_same_revocation(&self, other: &Self) -> bool {
+        // A revocation changes the lease's value, but not its ID.
+        let revoked_lease = |event: &Self| match (event.kind, &event.subject) {
+            (LockActivityKind::Revoked, LockEventSubject::Lease(value)) => {
+                Some(lease_id(value.as_str().as_bytes()))
+            }
+            _ => None,
+        };
+        self.detail == other.detail
+            && revoked_lease(self).is_some_and(|lease| revoked_lease(other) == Some(lease))
     }
 
     fn is_revocation_or_loss(&self) -> bool {
@@ -144,8 +158,8 @@ impl RecentLockEvents {
 
     /// Returns whether the history already contains the information in this event.
     ///
-    /// That is the case for the adoption of a lease that is already known here, and for the loss of
-    /// a lease whose end is already recorded.
+    /// That is the case for the adoption of a lease that is already known here, for the loss of a
+    /// lease whose end is already recorded, and for a repeated revocation.
     fn is_redundant(&self, event: &LockActivity) -> bool {
         let implied_by: &[LockActivityKind] = match event.kind {
             LockActivityKind::Adopted => &[
@@ -154,6 +168,9 @@ impl RecentLockEvents {
                 LockActivityKind::Adopted,
             ],
             LockActivityKind::Lost => &[LockActivityKind::Released, LockActivityKind::Lost],
+            LockActivityKind::Revoked => {
+                return self.events.iter().any(|known| known.is_same_revocation(event));
+            }
             _ => return false,
         };
 

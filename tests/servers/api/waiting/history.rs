@@ -92,6 +92,34 @@ async fn history_records_grants_refusals_and_revocations() {
 }
 
 #[tokio::test]
+async fn a_revocation_is_recorded_once_per_lease_and_reason() {
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+    let revoke = |flags: &[&str]| {
+        let output = run(proxy, &[&["revoke", "settle", "--reason"], flags].concat());
+        assert_eq!(output.code, 0, "{}", output.stderr);
+    };
+
+    granted(&mut client, request_by("ann", "settle", 60, 0)).await;
+    revoke(&["it is dead", "--now"]);
+    granted(&mut client, request_by("bob", "settle", 60, 30_000)).await;
+    revoke(&["it hangs"]);
+    revoke(&["it is dead", "--now"]);
+
+    let recorded = events(proxy, "settle", 5).await;
+    let revoked = recorded.iter().filter(|event| event.kind() == Kind::Revoked);
+    assert_eq!(
+        Vec::from_iter(revoked.map(|event| format!("{} {}", event.owner, event.detail))),
+        [
+            "ann by an operator: it is dead",
+            "bob by an operator: it hangs",
+            "bob by an operator: it is dead"
+        ]
+    );
+}
+
+#[tokio::test]
 async fn expiry_is_recorded_before_the_next_grant() {
     let deployment = Deployment::nodes(3).patient().start().await;
     let proxy = &deployment.proxy;
