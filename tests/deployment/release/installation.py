@@ -21,8 +21,9 @@ def code_blocks(markdown: str) -> list[str]:
 
 
 def documented(text: str) -> str:
-    """Returns the only code block of the installation page that contains `text`."""
-    page = (REPO / "docs/installation.md").read_text()
+    """Returns the only code block of the installation instructions that contains `text`."""
+    clients = (REPO / "clients/README.md").read_text().partition("## Installing a release file")[2]
+    page = (REPO / "docs/installation.md").read_text() + clients.partition("\n## ")[0]
     [block] = [block for block in code_blocks(page) if text in block]
     return block
 
