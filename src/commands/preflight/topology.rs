@@ -337,9 +337,11 @@ mod tests {
     #[test]
     fn settings_are_reported_only_beyond_their_limits() {
         let names = |keys, timeout_ms, margin| {
-            let mut placement = DiscoveredPrimary::default();
-            placement.keys_per_scan = keys;
-            placement.node_timeout = Some(Duration::from_millis(timeout_ms));
+            let placement = DiscoveredPrimary {
+                keys_per_scan: keys,
+                node_timeout: Some(Duration::from_millis(timeout_ms)),
+                ..DiscoveredPrimary::default()
+            };
             let found =
                 settings_findings(&"slot-1".into(), &placement, Duration::from_secs(margin));
             found.into_iter().map(|finding| finding.name).collect::<Vec<_>>()

@@ -102,7 +102,7 @@ fn modules_use_only_their_allowed_dependencies() {
             }
         }
 
-        assert!(checked > 20, "the test checked too little: {checked}");
+        assert!(checked > 0, "the test found no import in {}", directory.display());
     }
 }
 

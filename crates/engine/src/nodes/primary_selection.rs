@@ -15,7 +15,7 @@ use super::membership_record::{EVICTED, MembershipRecord};
 pub(crate) const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
 
 /// The shortest `nodes.failover_margin` that is allowed with Sentinel. It must exceed
-/// [`CONFIRMATION_VALIDITY`].
+/// `CONFIRMATION_VALIDITY`.
 pub const MIN_SENTINEL_MARGIN: Duration = Duration::from_secs(10);
 
 /// The server on which a slot's membership record was written, from the most preferred.

@@ -251,7 +251,7 @@ mod tests {
     }
 
     fn report(queues: Vec<ReportedQueue>) -> WaitReport {
-        WaitReport { proxy: "p".to_owned(), queues: queues }
+        WaitReport { proxy: "p".to_owned(), queues }
     }
 
     fn owners(cycles: &[DeadlockCycle]) -> Vec<Vec<&str>> {

@@ -100,17 +100,18 @@ impl RolloutDetector<'_> {
         )
         .await;
 
-        let mut reading = AnnouncementReading::default();
-        reading.ttl = match stored {
+        let ttl = match stored {
             Reply::Absent => None,
             Reply::Other(key) => Some(Duration::from_millis(key.left_ms.unwrap_or_default())),
             _ => return None,
         };
-        reading.has_vote = metadata?.vote.is_some();
-        reading.accepts_writes = written == Reply::Yes;
-        reading.since_eviction = link.loss_history().evicted_at.map(|at| self.env.now() - at);
-        reading.incarnation = self.membership.update(|view| view.incarnation(link.index()));
-        Some(reading)
+        Some(AnnouncementReading {
+            ttl,
+            has_vote: metadata?.vote.is_some(),
+            accepts_writes: written == Reply::Yes,
+            since_eviction: link.loss_history().evicted_at.map(|at| self.env.now() - at),
+            incarnation: self.membership.update(|view| view.incarnation(link.index())),
+        })
     }
 
     /// Starts the changes that the `missing` announcements have prevented.

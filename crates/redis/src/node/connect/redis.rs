@@ -1,6 +1,6 @@
 //! The [`Node`] implementation for real Redis servers.
 //!
-//! Commands use a [`RedisConnection`]. Pub/sub uses the `fred` client, except on Redis Cluster and
+//! Commands use a `RedisConnection`. Pub/sub uses the `fred` client, except on Redis Cluster and
 //! Sentinel nodes (see [`super::discovery`]).
 //!
 //! Reconnects and retries in `fred` are disabled, because a subscriber must know when it might have
