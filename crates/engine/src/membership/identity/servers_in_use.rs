@@ -94,7 +94,7 @@ impl MembershipView {
     }
 
     /// Returns the reason why the counter server at `address` must not be used, with the remedy.
-    /// Returns `None` if no [other counter server](Self::other_counter_in_use) is in use.
+    /// Returns `None` if no other counter server is in use.
     pub fn counter_conflict(&self, address: &str, run_id: &str) -> Option<String> {
         let other = self.other_counter_in_use(address, run_id)?;
         Some(format!(

@@ -76,7 +76,7 @@ pub enum Location {
     Discovered {
         /// The members or Sentinels to ask.
         topology: Topology,
-        /// Whether the discovery and the server use TLS.
+        /// `true` if the discovery and the server use TLS.
         tls: bool,
     },
 }
