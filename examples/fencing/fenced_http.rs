@@ -26,8 +26,8 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use redlockd::client::Token;
 use redlockd::fenced::{FencedRegister, StaleToken};
-use redlockd_engine::fencing::Token;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 

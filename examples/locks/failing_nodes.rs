@@ -12,9 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use redlockd::client::{AcquireError, Client, Lease};
+use redlockd::client::{AcquireError, Client, Lease, Token};
 use redlockd::fenced::FencedRegister;
-use redlockd_engine::fencing::Token;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 

@@ -156,7 +156,7 @@ impl CallerResourceUsage {
         Self { state: self.state.clone(), limits: Some(Arc::new(limits)) }
     }
 
-    /// Checks that the caller is below its identity's limit for the resource `resource`.
+    /// Checks that the caller is below its identity's limit for `resource`.
     ///
     /// `own` is the number of units of that resource that the caller already uses.
     fn check_limit(&self, resource: LimitedResource, own: usize) -> Result<(), LimitExceeded> {

@@ -129,8 +129,8 @@ pub struct MembershipRecord {
     /// The ID of this node's current incarnation. The node gets a new ID whenever it starts to
     /// recover from a possible data loss.
     ///
-    /// The ID is stored separately from the list of all nodes' IDs (`incarnations`). Otherwise a replaced
-    /// server could mistake its successor's ID in that list for its own.
+    /// The ID is stored separately from the list of all nodes' IDs (`incarnations`). Otherwise a
+    /// replaced server could mistake its successor's ID in that list for its own.
     pub id: IncarnationId,
     /// The latest known incarnation ID of each node, in the order of `nodes`. A node's ID changes
     /// whenever it might have lost data.

@@ -68,7 +68,7 @@ impl RecoveryState {
         new.map(|(id, _)| id) != old.map(|(id, _)| id)
     }
 
-    /// Decides whether this proxy runs the recovery `recovery`, which is part of the record `text`.
+    /// Decides whether this proxy runs `recovery`, which is part of the record `text`.
     pub(in crate::membership) fn on_read(&mut self, recovery: &RecordedRecovery, text: &str) {
         self.running.was_empty |= recovery.reason == RecoveryReason::Missing;
 

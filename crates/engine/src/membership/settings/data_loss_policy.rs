@@ -182,7 +182,7 @@ impl MembershipView {
         if resumes && self.has_one_node() { step_ms.min(MAX_CLOCK_STEP_WAIT_MS) } else { step_ms }
     }
 
-    /// Remembers the recovery `recovery` if `resume` would shorten its wait after a clock step.
+    /// Remembers `recovery` if `resume` would shorten its wait after a clock step.
     pub(in crate::membership) fn learn_clock_step(&mut self, recovery: &RecordedRecovery) {
         let is_long = recovery.ahead_ms.is_some_and(|ms| ms > MAX_CLOCK_STEP_WAIT_MS);
         if is_long && self.has_one_node() {

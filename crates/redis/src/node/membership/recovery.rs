@@ -122,7 +122,7 @@ impl SharedMembershipState {
 
     /// Returns the membership update that lets a recovered node vote again.
     ///
-    /// `recovery_id` is the ID of the recovery. Returns `None` if that is no longer the node's current
+    /// Returns `None` if the recovery with the ID `recovery_id` is no longer the node's current
     /// recovery.
     pub fn admission(
         &self,
