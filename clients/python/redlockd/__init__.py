@@ -11,8 +11,6 @@ equivalent API for asyncio, and `redlockd.testing` an in-memory service for test
 `redlockd.redis_py` is a drop-in for redis-py's `Lock`.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING
 

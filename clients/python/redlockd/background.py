@@ -4,8 +4,6 @@ The thread does not use asyncio. Under gevent it is a greenlet, and an asyncio l
 visible to the whole program, which makes Django refuse database queries.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools
@@ -16,19 +14,17 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from typing import Any, Callable, Generic, TypeVar
+from typing import Any
 
 from . import clock
 from .coroutines import Wait
 from .errors import CLOSED, Unavailable
 from .interrupts import reraise_interrupt
 
-T = TypeVar("T")
 
-
-class Task(Generic[T]):
+class Task[T]:
     """A coroutine on the background thread."""
 
     def __init__(self, work: Coroutine[Any, Any, T]) -> None:
@@ -92,7 +88,7 @@ class Scheduler:
         """Whether the caller runs on the background thread."""
         return self._thread_id == threading.get_ident()
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Starts a coroutine. Its future fails with `Unavailable` if there can be no thread."""
         task = Task(work)
         self._inbox.append((self._resume, task))

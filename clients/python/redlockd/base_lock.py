@@ -1,10 +1,9 @@
 """The parts of `Lock` that the synchronous and asyncio clients share, including reentrancy."""
 
-from __future__ import annotations
-
 import logging
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Callable, Generic, TypeVar
+from typing import Any
 
 from .base import BaseClient
 from .callbacks import OnLost, loss_thread
@@ -16,8 +15,6 @@ from .manual_blocks import OpenBlocks
 from .options import LockRequest
 from .state import LeaseState
 
-L = TypeVar("L", bound=BaseLease)
-
 # The reentrant leases of the current context. Each key includes the thread or task. The thread
 # alone is not enough: a pool thread serves other requests while an earlier one holds a lease.
 _reentrant_leases: ContextVar[tuple[tuple[object, LeaseState], ...]] = ContextVar("redlockd", default=())
@@ -25,7 +22,7 @@ _reentrant_leases: ContextVar[tuple[tuple[object, LeaseState], ...]] = ContextVa
 _log = logging.getLogger("redlockd")
 
 
-class BaseLock(Generic[L]):
+class BaseLock[L: BaseLease]:
     """A lock request, and the leases that were acquired through it and are not yet released."""
 
     _lease_class: type[L]

@@ -1,7 +1,5 @@
 """Splits renewals into RenewBatch requests, and sends one such request."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -6,27 +6,20 @@ the start of `__exit__`, no code in that method runs. However, a `with` statemen
 The lookup therefore returns a new object for each statement, and a weak reference reports its end.
 """
 
-from __future__ import annotations
-
 import functools
 import opcode
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
     from .lease import BaseLease
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-# The instructions with which a `with` statement looks up its methods, from Python 3.9 to 3.14.
-_WITH_OPCODES = frozenset(
-    opcode.opmap[name]
-    for name in ("SETUP_WITH", "BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")
-    if name in opcode.opmap
-)
+# The instruction with which a `with` statement looks up its methods.
+_LOAD_SPECIAL = opcode.opmap["LOAD_SPECIAL"]
 
 # `exit` is a weak reference to the result of this thread's last lookup, until `__enter__` takes it.
 _starting = threading.local()
@@ -97,13 +90,13 @@ class _ExitLookup:
 
     def __get__(self, manager: object, owner: type | None = None) -> Any:
         frame = sys._getframe().f_back
-        if manager is None or frame is None or frame.f_code.co_code[frame.f_lasti] not in _WITH_OPCODES:
+        if manager is None or frame is None or frame.f_code.co_code[frame.f_lasti] != _LOAD_SPECIAL:
             return self._method.__get__(manager, owner)
         statement_exit = functools.partial(self._block_method, Block(manager, self._method))
         _starting.exit = weakref.ref(statement_exit)
         return statement_exit
 
 
-def guarded_exit(method: F) -> F:
+def guarded_exit[F: Callable[..., Any]](method: F) -> F:
     """Decorates the `__exit__` or `__aexit__` of a class that calls `bind_to_statement`."""
     return cast(F, _ExitLookup(method))

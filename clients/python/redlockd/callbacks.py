@@ -1,13 +1,12 @@
 """Runs the application's callbacks on dedicated threads, so that they cannot delay renewals."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os
 import queue
 import threading
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from .errors import Error, Lost
 from .interrupts import reraise_interrupt
@@ -68,7 +67,7 @@ class CallbackThread:
     def _call(self, callback: Callable[..., object], arguments: tuple[object, ...]) -> None:
         try:
             _complete(callback(*arguments))
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             _log.exception("the %s callback raised an exception", self._name)
 
 

@@ -1,10 +1,8 @@
 """Cancels an asyncio task when the lease that protects its work is lost."""
 
-from __future__ import annotations
-
 import asyncio
-import sys
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from .errors import Lost
 from .interrupts import reraise_interrupt
@@ -32,7 +30,7 @@ class CancelScope:
     def __init__(self, lease: BaseLease) -> None:
         self._lease = lease
         self._task = current_task()
-        self._cancelled_before = count_cancellations(self._task)
+        self._cancelled_before = self._task.cancelling()
         self._is_active = True
         self._cause: Lost | None = None
         lease._state.add_listener(self, self._on_lost)
@@ -51,14 +49,6 @@ class CancelScope:
         self._lease._state.listeners.pop(self, None)
         if self._cause is None:
             return None
-        if sys.version_info >= (3, 11):
-            self._task.uncancel()
-        is_own = isinstance(error, asyncio.CancelledError) and count_cancellations(self._task) <= self._cancelled_before
+        self._task.uncancel()
+        is_own = isinstance(error, asyncio.CancelledError) and self._task.cancelling() <= self._cancelled_before
         return self._cause if is_own else None
-
-
-def count_cancellations(task: asyncio.Task[Any]) -> int:
-    """Returns the task's pending cancellation count. Always 0 before Python 3.11."""
-    if sys.version_info >= (3, 11):
-        return task.cancelling()
-    return 0

@@ -1,10 +1,8 @@
 """The lease clock. Leases expire while the host is suspended, so this clock keeps running."""
 
-from __future__ import annotations
-
 import functools
 import time
-from typing import Callable
+from collections.abc import Callable
 
 # CLOCK_BOOTTIME includes suspended time on Linux, as does CLOCK_MONOTONIC_RAW on macOS. Platforms
 # with neither use time.monotonic, which may or may not include it.

@@ -1,7 +1,5 @@
 """Proxy addresses and client credentials."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import ssl

@@ -4,8 +4,6 @@ Reads JSON commands from standard input and writes JSON events to standard outpu
 described in tests/clients/README.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

@@ -6,18 +6,14 @@ many of them at once. Neither raises an exception inside a coroutine. They cance
 so its cleanup cannot await anything, and must spawn a background task instead.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import time
-from collections.abc import Coroutine, Generator, Sequence
-from typing import Any, Callable, TypeVar
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from typing import Any
 
 from . import clock
 from .errors import CLOSED, Unavailable
-
-T = TypeVar("T")
 
 # Longest blocking system call in seconds. Bounds how late a caller notices `close()` or the host
 # resuming from a suspend.
@@ -53,7 +49,7 @@ async def poll_until(condition: Callable[[], object], deadline: float) -> bool:
     return True
 
 
-def run_blocking(work: Coroutine[Any, Any, T], is_closed: Callable[[], bool] = bool) -> T:
+def run_blocking[T](work: Coroutine[Any, Any, T], is_closed: Callable[[], bool] = bool) -> T:
     """Runs a coroutine to its end on this thread. Raises `Unavailable` once `is_closed` is true.
 
     An interrupt during a wait goes straight to the caller. The coroutine is only closed.

@@ -1,20 +1,16 @@
 """Support for decorated functions: their lease, and checks that their body runs under it."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextvars import ContextVar
 from datetime import timedelta
-from typing import Any, Callable, TypeVar, Union
+from typing import Any
 
 from .errors import Invalid, Unavailable
 
-R = TypeVar("R")
-
 #: A lock name, or a function that receives the decorated function's arguments and returns one.
-Name = Union[str, Callable[..., str]]
+Name = str | Callable[..., str]
 
 # Seconds of delay with which a grant is accepted even if `at_most_every` is shorter.
 _MIN_DELAY_LIMIT = 1.0
@@ -33,7 +29,7 @@ _DEFERRED_BODIES = (
 decorated_lease: ContextVar[object] = ContextVar("redlockd.lease", default=None)
 
 
-def find_decorated_lease(kind: type[R]) -> R:
+def find_decorated_lease[R](kind: type[R]) -> R:
     """Returns `decorated_lease`. Raises `Invalid` unless it is of the class `kind`."""
     lease = decorated_lease.get()
     if not isinstance(lease, kind):
@@ -41,7 +37,7 @@ def find_decorated_lease(kind: type[R]) -> R:
     return lease
 
 
-def call_with_lease(lease: object, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
+def call_with_lease[R](lease: object, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
     """Calls a function while `decorated_lease` is `lease`."""
     outer = decorated_lease.get()
     try:
@@ -90,7 +86,7 @@ def reject_late_grant(name: str, delay: float, period: float | timedelta) -> Non
         )
 
 
-def checked_result(function: Callable[..., Any], result: R) -> R:
+def checked_result[R](function: Callable[..., Any], result: R) -> R:
     """Returns `result`, or raises `TypeError` if it is the function's body, which has yet to run.
 
     This happens when another decorator, such as `contextmanager`, hides the kind of the function.

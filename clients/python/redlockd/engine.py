@@ -1,14 +1,12 @@
 """Renews the leases that one client holds in one process, and ends them at close and exit."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading
 import weakref
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from concurrent import futures
-from typing import Any, Callable, TypeVar
+from typing import Any
 
 from . import clock
 from .acquisition import Acquisition
@@ -22,8 +20,6 @@ from .proxy import Proxy
 from .renewals import Renewals
 from .renewer import RenewalProcess
 from .state import LeaseState
-
-T = TypeVar("T")
 
 # Seconds between wake-ups of the background thread with and without leases. The first bounds how
 # late timers fire after the host resumes from a suspend.
@@ -95,11 +91,11 @@ class Engine:
 
     # Running calls
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a call on this thread. Raises `Unavailable` if the client is closed meanwhile."""
         return run_blocking(work, self.is_closed)
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Task[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Starts a call on the background thread. Closing the client cancels it."""
         task = self.scheduler.spawn(work)
         self._requests.add(task)

@@ -1,7 +1,5 @@
 """Exceptions raised by the client."""
 
-from __future__ import annotations
-
 import time
 
 # Text from a server is truncated to this many characters to keep errors readable.

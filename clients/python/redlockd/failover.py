@@ -1,7 +1,5 @@
 """The choice of proxy and retry delay for the attempts of one operation."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The request limits of a proxy, for the test double. docs/api.md lists them."""
 
-from __future__ import annotations
-
 import re
 
 from .errors import Invalid

@@ -1,7 +1,5 @@
 """The locks and the wait queue of the test double. docs/lock-types.md has the rules."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import dataclass, replace

@@ -15,8 +15,6 @@ discards an interrupt that arrives in one. It can still do so while it finalizes
 coroutine that an earlier interrupt has dropped between its creation and its first use.
 """
 
-from __future__ import annotations
-
 from types import FrameType
 
 

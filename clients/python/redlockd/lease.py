@@ -1,7 +1,5 @@
 """The parts of `Lease` that the synchronous and asyncio clients share."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import sys

@@ -3,10 +3,7 @@
 These coroutines run on the caller's thread or on the background thread. See `coroutines`.
 """
 
-from __future__ import annotations
-
-from collections.abc import Awaitable
-from typing import Callable, TypeVar
+from collections.abc import Awaitable, Callable
 
 from . import clock
 from .background import Scheduler
@@ -30,8 +27,6 @@ from .messages import (
 from .options import LockRequest
 from .proxy import CALL_TIMEOUT, Proxy
 from .state import LeaseState
-
-T = TypeVar("T")
 
 #: Another way to free a lock whose lease a release has not found. Returns whether it freed it.
 ReleaseFallback = Callable[[], Awaitable[bool]]
@@ -68,7 +63,9 @@ class LeaseManager:
         #: One entry for each release that is not yet confirmed.
         self.releases: set[object] = set()
 
-    async def retry(self, attempt: Callable[[Proxy], Awaitable[T]], deadline: float, first: Proxy | None = None) -> T:
+    async def retry[T](
+        self, attempt: Callable[[Proxy], Awaitable[T]], deadline: float, first: Proxy | None = None
+    ) -> T:
         """Repeats `attempt` at one proxy after another while it raises `Unavailable`."""
         failover = Failover(self.proxies, first)
         while True:

@@ -5,15 +5,10 @@ and end a generator's block on any thread of a pool. The stack frame that contai
 `with` statement identifies the block instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys
 import threading
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 _PROTOCOL_METHODS = frozenset(("__enter__", "__exit__", "__aenter__", "__aexit__"))
 
@@ -34,7 +29,7 @@ def calling_block() -> object:
         frame = frame.f_back
 
 
-class OpenBlocks(Generic[T]):
+class OpenBlocks[T]:
     """The open blocks of one `Lock`, each with a value. Thread-safe."""
 
     def __init__(self) -> None:

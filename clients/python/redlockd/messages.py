@@ -1,7 +1,5 @@
 """The JSON encoding of durations, responses and errors."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Lock options, their validation, and the acquire message that is built from them."""
 
-from __future__ import annotations
-
 import functools
 import getpass
 import math
@@ -165,7 +163,7 @@ def default_owner(pid: int) -> str:
     """Returns `user@host:pid`, cleaned and truncated to be a valid owner label."""
     try:
         user = getpass.getuser()
-    except (ImportError, KeyError, OSError) as error:
+    except OSError as error:
         reraise_interrupt(error)
         # Containers often run under a user ID that has no name.
         user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"

@@ -1,7 +1,5 @@
 """The timers of the leases that are waiting for their next regular renewal."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -3,10 +3,8 @@
 A batch that renews nothing is repeated once at the next proxy. All other retries are single calls.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import Callable
+from collections.abc import Callable
 
 from . import clock
 from .background import Task
@@ -121,7 +119,7 @@ class Renewals:
             now = clock.now()
             results = await send_batch(proxy, states, min(_attempt_timeout(state, now) for state in states))
             index, now = self._manager.proxies.index(proxy), clock.now()
-            for state, result in zip(states, results):
+            for state, result in zip(states, results, strict=True):
                 if isinstance(result, Error):
                     unfinished[state] = result
                 elif result.loss_reason:

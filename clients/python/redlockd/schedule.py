@@ -1,11 +1,9 @@
 """Runs a scheduled job on one host only. Works with APScheduler, Celery beat, cron and others."""
 
-from __future__ import annotations
-
 import functools
 import logging
+from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Callable, TypeVar
 
 from . import _client, clock
 from .client import Client
@@ -21,17 +19,10 @@ from .decorators import (
 from .errors import Contended
 from .options import Options
 
-if TYPE_CHECKING:
-    from typing_extensions import ParamSpec
-
-    P = ParamSpec("P")
-
-R = TypeVar("R")
-
 _log = logging.getLogger("redlockd")
 
 
-def scheduled_once(
+def scheduled_once[**P, R](
     name: Name,
     *,
     at_most_every: float | timedelta,

@@ -1,11 +1,9 @@
 """The state of a held lease."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading
-from typing import TYPE_CHECKING, Callable, Union
+from collections.abc import Callable
 
 from . import clock
 from .errors import Lost
@@ -13,8 +11,7 @@ from .interrupts import reraise_interrupt
 from .messages import NOT_HELD, REVOKED
 from .options import LockRequest
 
-if TYPE_CHECKING:
-    Row = Union[list[float], memoryview[float]]
+type Row = list[float] | memoryview[float]
 
 # The mutable state of a lease is a row of floats, so that the renewal process can update it in
 # shared memory. The columns are the expiry time, the send time of the last successful renewal, the

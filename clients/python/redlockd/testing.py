@@ -9,14 +9,12 @@ The clients are the real ones, and only the network and the proxy are replaced. 
 lock types, wait queue and request limits of one proxy. It has no access control or capacity limits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import weakref
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from . import _client, aio, clock
 from .background import Scheduler
@@ -46,7 +44,6 @@ from .proxy import Proxy
 
 __all__ = ["FakeService"]
 
-C = TypeVar("C", bound=BaseClient)
 
 # Seconds between a waiting request's checks for its grant.
 _POLL_INTERVAL = 0.005
@@ -137,7 +134,7 @@ class FakeService:
             entry = self._table.holder(name)
             return None if entry is None else entry.owner
 
-    def _connect(self, client: C) -> C:
+    def _connect[C: BaseClient](self, client: C) -> C:
         hook = client._on_renewal_error
 
         def create_engine() -> Engine:

@@ -38,9 +38,7 @@ class Injection:
         code = frame.f_code
         if not code.co_filename.startswith(PACKAGE) or self.place:
             return None
-        # Before Python 3.11, an error at the resumption of a coroutine would skip its handlers.
-        is_resuming = event == "call" and sys.version_info < (3, 11) and frame.f_lasti >= 0
-        if event in ("call", "line") and not is_resuming and not self._is_leaving_mutex(frame):
+        if event in ("call", "line") and not self._is_leaving_mutex(frame):
             self._remaining -= 1
             if self._remaining < 0:
                 self.place = Path(code.co_filename).name, code.co_name, frame.f_lineno

@@ -4,8 +4,6 @@ The protocol is described in tests/clients/README.md. Each job has its own proce
 signal to the main thread can cancel a synchronous call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -36,15 +36,10 @@ class MockTestCase(unittest.TestCase):
 
     def set_call_timeout(self, seconds):
         for module in (acquisition, manager, proxy):
-            self.enter(patch.object(module, "CALL_TIMEOUT", seconds))
+            self.enterContext(patch.object(module, "CALL_TIMEOUT", seconds))
 
     def start(self, handler=lock_service):
-        return self.enter(Mock(handler))
+        return self.enterContext(Mock(handler))
 
     def client(self, *servers, **settings):
-        return self.enter(redlockd.Client([server.url for server in servers], **settings))
-
-    def enter(self, context):
-        value = context.__enter__()
-        self.addCleanup(context.__exit__, None, None, None)
-        return value
+        return self.enterContext(redlockd.Client([server.url for server in servers], **settings))

@@ -7,10 +7,9 @@ import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Optional
 
 
-def find_programs() -> Optional[Path]:
+def find_programs() -> Path | None:
     """Returns the directory of PostgreSQL's programs, or None if they are not installed."""
     # Debian keeps them in a versioned directory that is not on PATH.
     initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)

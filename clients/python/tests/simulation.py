@@ -1,9 +1,8 @@
 """A scheduler with a virtual clock, and in-memory connections to scripted proxies."""
 
-from __future__ import annotations
-
 import json
-from typing import Any, Callable, TypeVar, Union
+from collections.abc import Callable
+from typing import Any
 
 from redlockd import clock
 from redlockd.background import Scheduler, Task
@@ -11,10 +10,8 @@ from redlockd.coroutines import Wait
 from redlockd.messages import Message
 from redlockd.response import Response
 
-T = TypeVar("T")
-
 #: A delay in seconds and the response that follows it. `None` is a load balancer's 502 page.
-Reply = tuple[float, Union[Message, Response, None]]
+Reply = tuple[float, Message | Response | None]
 
 MAX_VIRTUAL_SECONDS = 1_000
 
@@ -34,7 +31,7 @@ class VirtualScheduler(Scheduler):
             self.now += timeout
         return []
 
-    def finish(self, task: Task[T]) -> T:
+    def finish[T](self, task: Task[T]) -> T:
         """Runs all tasks until one has finished, and returns its result."""
         self._is_finished = task.future.done
         while not task.future.done():

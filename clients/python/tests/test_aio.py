@@ -33,8 +33,7 @@ class AsyncBlock(TaskTest):
                 await asyncio.sleep(60)
         # The task must continue as if it had never been cancelled.
         await asyncio.wait_for(asyncio.sleep(0.01), 20)
-        if hasattr(asyncio.Task, "cancelling"):
-            self.assertEqual(asyncio.current_task().cancelling(), 0)
+        self.assertEqual(asyncio.current_task().cancelling(), 0)
 
     async def test_own_exception_takes_precedence_over_lost(self):
         self.fail_next_renewal()

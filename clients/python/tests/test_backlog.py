@@ -1,7 +1,5 @@
 """More concurrent calls than the client has connections, checked on a virtual clock."""
 
-from __future__ import annotations
-
 import resource
 import unittest
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Batch renewal, checked on a virtual clock."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random
@@ -110,7 +108,7 @@ class Grouping(BatchTestCase):
                 states[name][1].append(time)
         for ttl, times in states.values():
             self.assertLessEqual(clock.now() - times[-1], ttl / 3 + 1e-5)
-            for earlier, later in zip(times, times[1:]):
+            for earlier, later in itertools.pairwise(times):
                 self.assertTrue(ttl / 4 - 1e-5 <= later - earlier <= ttl / 3 + 1e-5, (ttl, times))
 
     def test_evenly_spread_leases_share_few_calls(self) -> None:

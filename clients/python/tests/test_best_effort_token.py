@@ -114,7 +114,7 @@ class Double(WithoutCounterServer, unittest.TestCase):
 
 class FaultyProxy(MockTestCase):
     def test_grant_without_a_required_token_is_released(self):
-        self.enter(patch.object(manager, "RETRY_TIMEOUT", 0))
+        self.enterContext(patch.object(manager, "RETRY_TIMEOUT", 0))
         grant = {"lockId": "rl1_secret", "noToken": {}, "validity": "60s"}
         proxy = self.start(override(acquire=(200, {"granted": grant})))
         self.assertRaises(redlockd.Unavailable, self.client(proxy).try_lock, "a")

@@ -177,15 +177,15 @@ class Credentials(ErrorTestCase):
                     file.write_text("new")
                 raise
 
-        file, failures = Path(self.enter(tempfile.TemporaryDirectory())) / "token", []
+        file, failures = Path(self.enterContext(tempfile.TemporaryDirectory())) / "token", []
         file.write_text("old")
-        self.enter(patch.object(config.Credentials, "token", token))
+        self.enterContext(patch.object(config.Credentials, "token", token))
         handler = override(acquire=[contend_and_empty_the_file, None])
         client = self.client(self.start(handler), self.start(handler), token_file=str(file))
         self.assertEqual(client.lead("a", lambda lease: "led"), "led")
 
     def test_tls_file_that_has_worked_causes_retries(self):
-        file = Path(self.enter(tempfile.TemporaryDirectory())) / "ca.pem"
+        file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "ca.pem"
         file.touch()
         credentials = config.Credentials(ca_file=str(file))
         with patch.object(config, "_tls_context"):

@@ -99,7 +99,7 @@ class Scale(ClusterTestCase):
 
         leases, counts, before = [], [], count()
         asyncio.run(main())
-        threads, files = map(max, zip(*counts))
+        threads, files = map(max, zip(*counts, strict=True))
         self.assertLess(threads - before[0], 8)
         self.assertLess(files - before[1], 350)
 
@@ -240,7 +240,7 @@ class Transports(unittest.TestCase):
             for number, (server, options) in enumerate(transports):
                 client = stack.enter_context(redlockd.Client(server, **options))
                 states.append(stack.enter_context(client.lock(f"a{number}", ttl=SHORT_TTL))._state)
-            for transport, state in zip(transports, states):
+            for transport, state in zip(transports, states, strict=True):
                 until(f"a renewal with {transport}", lambda state=state: state.renewed > state.min_hold_until)
         with redlockd.Client(tls, **ca) as client, self.assertRaises(redlockd.NotAllowed):
             client.lock("a").acquire()

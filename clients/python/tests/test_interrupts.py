@@ -54,7 +54,7 @@ class InjectionTestCase(MockTestCase):
     def setUp(self):
         super().setUp()
         # An interrupt can drop a coroutine or a socket between its creation and its first use.
-        self.enter(warnings.catch_warnings())
+        self.enterContext(warnings.catch_warnings())
         warnings.simplefilter("ignore", ResourceWarning)
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         self.addCleanup(gc.collect)
@@ -173,7 +173,7 @@ class Synchronous(InjectionTestCase):
             self.assert_nothing_is_held(self.locks, injection)
 
     def test_acquire_as_an_inner_call_returns(self):
-        """Before Python 3.11, a signal handler can also run at this point."""
+        """A signal handler can also run at this point, if built-in code made the call."""
 
         def interrupt(frame, event, result):
             is_held = event == "return" and isinstance(result, redlockd.Lease) and hasattr(result, "_state")

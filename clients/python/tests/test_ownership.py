@@ -22,11 +22,11 @@ class FakeServiceTestCase(MockTestCase):
     def setUp(self):
         super().setUp()
         self.service = FakeService()
-        self.locks = self.enter(self.service.client())
+        self.locks = self.enterContext(self.service.client())
 
     def thread(self):
         """Returns a function that makes calls on one other thread."""
-        pool = self.enter(ThreadPoolExecutor(1))
+        pool = self.enterContext(ThreadPoolExecutor(1))
         return lambda *call: pool.submit(*call).result(60)
 
 
@@ -250,7 +250,7 @@ class Close(MockTestCase):
             return CONTENDED if "abandon" in message else None
 
         server, leading = self.start(), threading.Event()
-        client, pool = self.client(server), self.enter(ThreadPoolExecutor(2))
+        client, pool = self.client(server), self.enterContext(ThreadPoolExecutor(2))
         leader = pool.submit(client.lead, "a", lambda lease: (leading.set(), lease.lost.wait()))
         self.assertTrue(leading.wait(20))
         server.handler = override(acquire=acquire)

@@ -150,7 +150,6 @@ class ProgramExit(ProcessTest):
         """)
         self.assertEqual(self.server.messages("Release"), [])
 
-    @unittest.skipIf((3, 12) <= sys.version_info < (3, 12, 3), "no thread can start after the main thread")
     def test_threads_can_lock_after_the_main_thread_has_ended(self):
         printed = self.run_to_end("""
             import threading

@@ -63,7 +63,7 @@ class DropInCase(MockTestCase):
 
     def start_program(self, program, stage="redlockd"):
         command = [sys.executable, "-c", PRELUDE + program, self.key]
-        process = self.enter(subprocess.Popen(command, env=self.deployment.environment(stage)))
+        process = self.enterContext(subprocess.Popen(command, env=self.deployment.environment(stage)))
         self.addCleanup(process.kill)
         return process
 
@@ -194,7 +194,7 @@ atexit.register(lock.release)
                 await self.redis.delete(self.name)
 
         self.addCleanup(redis_py.uninstall)
-        clients = {Blocking: self.redis, Async: self.enter(awaited(self.deployment.connect))}
+        clients = {Blocking: self.redis, Async: self.enterContext(awaited(self.deployment.connect))}
         for stage, kind, is_copy in itertools.product(("redis", "both", "redlockd"), clients, (False, True)):
             with self.subTest(stage=stage, kind=kind.__name__, is_copy=is_copy):
                 redis_py.install(stage=stage, namespace="shop", client=self.locks)
@@ -392,7 +392,7 @@ class Failures(DropInCase):
     def setUp(self):
         super().setUp()
         self.service = FakeService()
-        self.locks = self.enter(self.service.client())
+        self.locks = self.enterContext(self.service.client())
 
     def test_an_outage_ends_an_unlimited_wait_and_leaves_no_key(self):
         self.service.is_available = False

@@ -146,7 +146,7 @@ class EventLoops(unittest.TestCase):
             for holder in holders.values():
                 holder.release()
             time.sleep(blocked)  # noqa: ASYNC251
-            self.assertEqual(dict(zip(holders, await waiters)), dict.fromkeys(holders, (True, True)))
+            self.assertEqual(dict(zip(holders, await waiters, strict=True)), dict.fromkeys(holders, (True, True)))
 
     def test_a_grant_expires_on_a_blocked_asyncio_loop(self):
         asyncio.run(self.wait_on_blocked_loop(blocked=5.5, work=0))

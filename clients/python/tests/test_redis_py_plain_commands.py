@@ -13,8 +13,8 @@ import sys
 import tempfile
 import threading
 import unittest
-from collections.abc import Iterator
-from typing import Any, Callable
+from collections.abc import Callable, Iterator
+from typing import Any
 from unittest.mock import patch
 
 from awaited import awaited
@@ -243,7 +243,7 @@ class Rules(WarningCase):
                 asyncio.run(main())
 
     def test_all_forms_of_a_name_match(self) -> None:
-        class Name(str, enum.Enum):
+        class Name(str, enum.Enum):  # noqa: UP042 (unlike a `StrEnum`, its `str()` is not its value)
             JOB = "jöb"
 
         for forms in (["jöb", "jöb".encode(), Name.JOB], [7, "7", b"7"], [b"\xff", memoryview(b"\xff")]):

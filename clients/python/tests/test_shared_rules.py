@@ -22,7 +22,7 @@ class ServiceTestCase(MockTestCase):
     def setUp(self):
         super().setUp()
         self.service = FakeService()
-        self.locks, self.rival = self.enter(self.service.client()), self.enter(self.service.client())
+        self.locks, self.rival = self.enterContext(self.service.client()), self.enterContext(self.service.client())
 
 
 class ReleaseFindsTheLockGone(MockTestCase):
@@ -103,7 +103,6 @@ class Lead(ServiceTestCase):
 
         self.assertRaisesRegex(redlockd.Unavailable, "closed", self.locks.lead, "a", work)
 
-    @unittest.skipIf(sys.version_info < (3, 11), "tasks do not count their cancellations")
     def test_cancellation_ends_it_even_if_the_work_replaces_the_error(self):
         async def work(lease):
             self.service.lose("a")
@@ -136,7 +135,7 @@ class Backlog(MockTestCase):
 
         self.is_blocking, self.renewed = False, threading.Event()
         self.set_call_timeout(120)
-        self.enter(patch.object(proxy, "_call_limit", lambda: 32))
+        self.enterContext(patch.object(proxy, "_call_limit", lambda: 32))
         self.server = self.start(handler)
         self.locks = self.client(self.server)
         self.addCleanup(self.renewed.set)

@@ -1,7 +1,5 @@
 """The timing rules of docs/design/protocol/clients.md, checked on a virtual clock."""
 
-from __future__ import annotations
-
 import math
 import unittest
 from typing import Any

@@ -1,10 +1,8 @@
 """Wraps the methods of redis-py through which every command passes."""
 
-from __future__ import annotations
-
 import functools
-from collections.abc import Coroutine, Iterable, Sequence
-from typing import Any, Callable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any
 
 import redis.asyncio.connection
 import redis.client

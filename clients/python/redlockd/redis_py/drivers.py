@@ -4,22 +4,18 @@ The stages are written once, as coroutines that await only a driver. The blockin
 suspends, so those coroutines need no event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
-from typing import Any, Callable, TypeVar
+from typing import Any
 
 from .. import aio, clock
 from ..coroutines import run_blocking
 from ..engine import Engine
 from ..errors import Error
 from . import library
-
-T = TypeVar("T")
 
 # Seconds for which a cancelled caller still waits for a release. That then continues on its own.
 _MAX_CANCELLATION_DELAY = 0.1
@@ -48,11 +44,11 @@ class Driver:
         finally:
             is_own_command.set(previous)  # `reset` fails if the garbage collector closes the caller.
 
-    async def finish(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def finish[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Runs `work` once, and to its end even if the caller is cancelled."""
         return await work()
 
-    async def finish_repeatable(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def finish_repeatable[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Starts `work` at once. If the caller is cancelled, runs it again and to its end."""
         return await work()
 
@@ -60,14 +56,14 @@ class Driver:
         """Runs a coroutine that only sleeps. Unlike `proxy`, this needs no client of redlockd."""
         run_blocking(work)
 
-    async def proxy(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
+    async def proxy[T](self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
         """Runs a call of the proxy. Without `must_finish`, a cancellation or `close` ends it."""
         try:
             return run_blocking(work) if must_finish else engine.run(work)
         except Error as error:
             raise library.translate(error) from error
 
-    def start(self, engine: Engine, work: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Awaitable[T]]:
+    def start[T](self, engine: Engine, work: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Awaitable[T]]:
         """Starts a call of the proxy if that does not block. Returns the function that completes it."""
         return lambda: self.proxy(engine, work())
 
@@ -81,7 +77,7 @@ class AsyncDriver(Driver):
     original = library.ASYNCIO
     defers_work = True
 
-    async def finish(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def finish[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Runs `work` in a task of its own."""
         has_started = False
 
@@ -100,7 +96,7 @@ class AsyncDriver(Driver):
             raise
         return task.result()
 
-    async def finish_repeatable(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def finish_repeatable[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Runs `work` in the caller's task, and after a cancellation in a task of its own."""
         try:
             return await work()
@@ -114,12 +110,12 @@ class AsyncDriver(Driver):
             for wait in work.__await__():
                 await asyncio.sleep(wait.deadline - clock.now())
 
-    async def proxy(self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
+    async def proxy[T](self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
         """Runs a call of the proxy on the background thread."""
         call = aio._result_of(engine.scheduler.spawn(work)) if must_finish else aio._call(engine, work)
         return await _translate_errors(call)
 
-    def start(self, engine: Engine, work: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Awaitable[T]]:
+    def start[T](self, engine: Engine, work: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Awaitable[T]]:
         """Starts a call of the proxy on the background thread."""
         task = engine.scheduler.spawn(work())
         return lambda: _translate_errors(aio._result_of(task))
@@ -128,7 +124,7 @@ class AsyncDriver(Driver):
         return await result
 
 
-def _spawn(work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+def _spawn[T](work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
     """Starts a task whose error asyncio does not log if its caller has gone."""
 
     async def run() -> T:
@@ -172,7 +168,7 @@ def _shield_from_anyio() -> contextlib.AbstractContextManager[object]:
     return scope(shield=True) if scope else contextlib.nullcontext()
 
 
-async def _translate_errors(call: Awaitable[T]) -> T:
+async def _translate_errors[T](call: Awaitable[T]) -> T:
     try:
         return await call
     except Error as error:

@@ -1,7 +1,5 @@
 """What the drop-in needs to know about the installed version of redis-py."""
 
-from __future__ import annotations
-
 import hashlib
 from types import SimpleNamespace
 from typing import Any

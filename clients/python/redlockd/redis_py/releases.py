@@ -4,16 +4,11 @@ Redis runs a release that nobody awaits before the program's next call. A releas
 longer, and one in a task of its own starts later. That call would overtake it and find the lock held.
 """
 
-from __future__ import annotations
-
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Callable, TypeVar
 
 from .. import clock
 from ..coroutines import poll_until
-
-T = TypeVar("T")
 
 # Seconds for which a release delays other calls. It may never end, for example in a forked child.
 _MAX_DELAY = 2.0
@@ -25,7 +20,7 @@ running: dict[str, float] = {}
 _own_name: ContextVar[str] = ContextVar("redlockd.redis_py.releases", default="")
 
 
-async def track(name: str, release: Callable[[], Awaitable[T]]) -> T:
+async def track[T](name: str, release: Callable[[], Awaitable[T]]) -> T:
     """Runs `release`, and records it for that time."""
     deadline = running[name] = clock.now() + _MAX_DELAY
     previous = _own_name.get()

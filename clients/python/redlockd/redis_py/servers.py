@@ -3,8 +3,6 @@
 A command's *sender* is a blocking client, a pipeline or its strategy, or an asyncio connection.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Hashable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The stage and namespace of the drop-in, and the lock name of a Redis key."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The operations of a lock in each stage. The *key* is redis-py's lock, and the *lease* redlockd's."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -9,9 +7,9 @@ import hashlib
 import logging
 import math
 import os
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Callable, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from redis.exceptions import LockError, LockNotOwnedError, RedisClusterException, RedisError, ResponseError
 
@@ -22,8 +20,6 @@ from . import library, plain_commands, releases, task_queues, unsupported
 from .drivers import Driver
 from .settings import Settings, lock_name
 from .timed_lease import RELEASED_WITH_TOKEN, TimedLease
-
-T = TypeVar("T")
 
 # An owner label has at most 128 bytes. It names the process, and ends with a hash of the token.
 _MAX_PROCESS_LABEL_BYTES = 88
@@ -416,7 +412,7 @@ class StagedLock:
         engine = self._settings.client._ensure_engine()
         return await self._driver.proxy(engine, engine.manager.delete_lease(self._name, lease_id, reason))
 
-    async def _call(self, call: Awaitable[T], is_required: bool) -> T | None:
+    async def _call[T](self, call: Awaitable[T], is_required: bool) -> T | None:
         """Awaits a call. Only logs the failure of a server on which this stage does not depend.
 
         A proxy's denial is always raised, because it would leave a lease held at every such release.

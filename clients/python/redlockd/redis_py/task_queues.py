@@ -3,8 +3,6 @@
 They protect only data in that Redis. A worker that cannot take them receives no task at all.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

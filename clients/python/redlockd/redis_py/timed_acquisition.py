@@ -1,7 +1,5 @@
 """An acquire for any timeout. One above the proxy's maximum TTL becomes a long hold."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from typing import NamedTuple

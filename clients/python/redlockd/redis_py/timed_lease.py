@@ -1,7 +1,5 @@
 """A lease that ends at a time that its holder sets, as a Redis key does."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

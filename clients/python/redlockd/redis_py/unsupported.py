@@ -1,7 +1,5 @@
 """The calls that redis-py accepts and redlockd refuses. The stage `redis` only warns about them."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, NamedTuple
 
