@@ -1,7 +1,5 @@
 """The cost rows: the CPU time of each lock type's operations beside few and many held locks."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client
@@ -67,7 +65,7 @@ class Deployment:
         for first in range(0, self._held, FILL_SIZE):
             requests = list(itertools.islice(self._requests, min(FILL_SIZE, self._held - first)))
             response = self._call("CallBatchService/CallBatch", {"calls": [{"acquire": each} for each in requests]})
-            for request, result in zip(requests, response["results"]):
+            for request, result in zip(requests, response["results"], strict=True):
                 # The requests of one batch can compete for a slot.
                 if "granted" not in result.get("acquire", {}):
                     self._measure("", "Acquire", request, "granted")
@@ -99,7 +97,7 @@ class Deployment:
         response = self._call("LockService/Acquire", request)
         _require_outcome("Acquire", response, "granted")
 
-        query = {key: request[key] for key in ("name", "slots") if key in request}
+        query: Message = {key: request[key] for key in ("name", "slots") if key in request}
         self._measure("get", "Get", query, "holders" if "slots" in query else "held")
         self._call("LockService/Release", {"lockId": response["granted"]["lockId"]})
 
@@ -112,7 +110,9 @@ class Deployment:
         pids = (self._servers.redis_pids[0], self._servers.proxy_pid)
         before = [own_cpu_seconds(pid) for pid in pids]
         response = self._call(f"LockService/{method}", request)
-        self.costs[operation].append(Cost(*((own_cpu_seconds(pid) - old) * 1e6 for pid, old in zip(pids, before))))
+        self.costs[operation].append(
+            Cost(*((own_cpu_seconds(pid) - old) * 1e6 for pid, old in zip(pids, before, strict=True)))
+        )
 
         _require_outcome(method, response, outcome)
         return response

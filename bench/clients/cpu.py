@@ -1,7 +1,5 @@
 """Reads the CPU time of other processes on Linux."""
 
-from __future__ import annotations
-
 import time
 
 

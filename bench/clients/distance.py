@@ -1,7 +1,5 @@
 """The distance rows: many workers with a distant proxy, and a local lock beside a distant group."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -71,7 +69,7 @@ async def _time_local_locks(command: list[str], proxy: str) -> list[tuple[float,
     async def burst(prefixes: list[str]) -> float:
         await asyncio.sleep(ROUND_TRIP)  # Each burst starts with idle processes.
         times = await asyncio.gather(*map(cycle, prefixes))
-        return max(elapsed for elapsed, prefix in zip(times, prefixes) if prefix in LOCAL_BURST)
+        return max(elapsed for elapsed, prefix in zip(times, prefixes, strict=True) if prefix in LOCAL_BURST)
 
     async def window() -> tuple[float, float]:
         pairs = [(await burst(MIXED_BURST), await burst(LOCAL_BURST)) for _ in range(BURSTS_PER_WINDOW)]
@@ -138,7 +136,7 @@ def run_distance_rows(names: list[str], workers: int) -> list[Result]:
         kind, language = name.split("-")
         try:
             row = _measure_distant_group(language) if kind == "groups" else _measure_distant_proxy(language, workers)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise BenchmarkError(f"the driver of {name} exited or timed out; see its error above") from None
         values = f"{row.value:,.1f} {row.unit} | {row.baseline:,.1f} {row.unit}"
         print(f"| {row.title} | {values} | {row.format_comparison()} |", flush=True)

@@ -1,7 +1,5 @@
 """Builds and runs the `conformance` drivers, whose protocol tests/clients/README.md describes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Counts the round trips to Redis and the Redis commands per grant, for each lock type and interface."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -96,16 +94,17 @@ async def measure(row: Row, setup: Setup, driver: AsyncDriver) -> str:
     if driver.failures:
         raise BenchmarkError(f"{row} failed")
 
-    round_trips, commands = ((new - old) / (row.size * rounds) for old, new in zip(before, after))
+    round_trips, commands = ((new - old) / (row.size * rounds) for old, new in zip(before, after, strict=True))
     return f"{round_trips:.1f} / {commands:.0f}"
 
 
 async def print_table(rows: list[Row], commands: dict[str, list[str]]) -> None:
     """Gives each interface its own proxy and Redis server, and runs each row on all of them at once."""
+    binary = await asyncio.to_thread(Path(find_proxy()).resolve)
     async with contextlib.AsyncExitStack() as stack:
         sides = []
         for command in commands.values():
-            setup = one_server(stack.enter_context(Sandbox(binary=Path(find_proxy()).resolve())), *PATIENT)
+            setup = one_server(stack.enter_context(Sandbox(binary=binary)), *PATIENT)
             driver = await stack.enter_async_context(start_driver(command, setup.proxy.url))
             await driver.release(await asyncio.wait_for(driver.lock(wait=60_000), ROW_TIMEOUT), failed=False)
             sides.append((setup, driver))
@@ -132,7 +131,7 @@ def main() -> None:
     rows = [Row(*values) for values in itertools.product(types, (False, True), (False, True), arguments.sizes)]
     try:
         asyncio.run(print_table(rows, {name: build_driver(name) for name in arguments.interfaces}))
-    except asyncio.TimeoutError:
+    except TimeoutError:
         raise BenchmarkError(f"a driver took more than {ROW_TIMEOUT} s for a row") from None
 
 

@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Measures how each lock type recovers from a Redis pause or a proxy crash under steady load."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import fnmatch

@@ -1,7 +1,5 @@
 """The result of a row, its verdict, and the JSON report."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Starts the Redis servers and the proxy of the benchmark."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select
@@ -99,7 +97,7 @@ def start_servers(binary: str, *options: str, distances: tuple[float, ...] = ())
         ports_by_pid = dict(stack.enter_context(start_redis()) for _ in range(len(distances) or NODE_COUNT + 1))
         nodes = list(ports_by_pid.values())
         if distances:
-            placed = zip(nodes, distances)
+            placed = zip(nodes, distances, strict=True)
             nodes = [stack.enter_context(start_relay(port, ms / 1000)) if ms else port for port, ms in placed]
         else:
             options += ("--fencing-url", f"redis://127.0.0.1:{nodes.pop(0)}")

@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Compares the Python client with redis-py's `Lock`, on one Redis server that is 1 ms away."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics
@@ -42,7 +40,7 @@ def measure(row: Row, ours: Worker, peer: Worker) -> str:
             rates[worker].append(worker.run_window(row.callers, row.names, row.seconds))
             waits[worker] = max(waits[worker], worker.longest_wait)
 
-    ratios = [rate / baseline for rate, baseline in zip(rates[ours], rates[peer])]
+    ratios = [rate / baseline for rate, baseline in zip(rates[ours], rates[peer], strict=True)]
     return (
         f"| {row.callers} | {row.names} "
         f"| {statistics.median(rates[ours]):,.0f} | {statistics.median(rates[peer]):,.0f} "

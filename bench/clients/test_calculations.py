@@ -1,7 +1,5 @@
 """Tests the calculations of the benchmark, without starting any process."""
 
-from __future__ import annotations
-
 import json
 import unittest
 

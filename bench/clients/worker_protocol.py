@@ -1,7 +1,5 @@
 """Sends requests to a running worker, and checks its results."""
 
-from __future__ import annotations
-
 import select
 import subprocess
 

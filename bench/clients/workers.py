@@ -1,7 +1,5 @@
 """Installs the pinned peer libraries and builds the workers, all under target/."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

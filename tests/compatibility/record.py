@@ -4,8 +4,6 @@ It writes one file per counter type to `stored`, with a JSON object on each line
 opens them. Whatever identifies a Redis process becomes a placeholder such as `<run_id a>`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

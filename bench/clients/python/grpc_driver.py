@@ -1,7 +1,5 @@
 """Runs the conformance commands `lock` and `release` on a gRPC stub, with unary calls or in a session."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import itertools

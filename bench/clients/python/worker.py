@@ -1,7 +1,5 @@
 """The Python worker, with one thread per caller. ../README.md describes its protocol."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import os
@@ -9,8 +7,8 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Callable
 
 import redlockd
 

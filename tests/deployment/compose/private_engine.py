@@ -5,7 +5,6 @@ the host's firewall alone, and its containers end with it. It cannot reach a reg
 """
 
 import contextlib
-import ctypes
 import os
 import shutil
 import subprocess
@@ -15,7 +14,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 START_TIMEOUT_SECONDS = 120
-CLONE_NEWNET = 0x40000000
 NEED = Path(__file__).resolve().parents[3] / "tools/need"
 
 # An empty /run hides the host's containerd. The shell is PID 1 of the namespace and exits when its
@@ -66,9 +64,7 @@ class PrivateEngine:
     def enter_network(self) -> None:
         """Moves this process into the network namespace in which the daemon publishes ports."""
         with Path(f"/proc/{self._process.pid}/ns/net").open() as namespace:
-            # os.setns requires Python 3.12.
-            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET) != 0:
-                raise OSError(ctypes.get_errno(), "cannot enter the network namespace of dockerd")
+            os.setns(namespace, os.CLONE_NEWNET)
 
     def stop(self) -> None:
         """Stops the daemon and its containers, and removes their cgroups (version 1 or 2)."""

@@ -1,7 +1,5 @@
 """Controls headless Chromium through the DevTools protocol over two pipes, without dependencies."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

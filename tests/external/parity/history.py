@@ -1,7 +1,7 @@
 """The record of one row. All times are seconds on the monotonic clock."""
 
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import StrEnum
 
 #: The default TTL of the proxy and the client libraries, in seconds.
 TTL = 10.0
@@ -11,7 +11,7 @@ RECOVERY_TIME = 3.0
 MAX_NOTIFICATION_LAG = 1.0
 
 
-class Kind(str, Enum):
+class Kind(StrEnum):
     #: A short job on a lock that nobody else requests.
     SHORT = "short"
     #: A short job that sends one acquire without retries, as curl or a generated stub does.
@@ -56,7 +56,7 @@ class Job:
     keys: tuple[str, ...] = ()
 
     @property
-    def request(self) -> "Interval":
+    def request(self) -> Interval:
         """The time from the request to the grant or the refusal."""
         return Interval(self.requested_at, self.stopped_at if self.granted_at is None else self.granted_at)
 
@@ -70,7 +70,7 @@ class Interval:
     def duration(self) -> float:
         return self.end - self.start
 
-    def overlaps(self, other: "Interval") -> bool:
+    def overlaps(self, other: Interval) -> bool:
         return self.start < other.end and other.start < self.end
 
 

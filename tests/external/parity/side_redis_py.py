@@ -4,7 +4,6 @@ import time
 import uuid
 from collections.abc import Callable
 from functools import cache
-from typing import TypeVar
 
 import redis
 from redis.backoff import NoBackoff
@@ -20,8 +19,6 @@ from harness import Address
 from .deployment import Deployment
 from .history import Kind
 from .side import Lease, LockFailure
-
-T = TypeVar("T")
 
 
 @cache
@@ -95,7 +92,7 @@ class RedisPyLease:
         # A retry must recognize its own key, as redlockd does through the request ID.
         return (self._is_in_doubt and self._lock.owned()) or bool(self._lock.acquire(token=self._value))
 
-    def _retry(self, operation: Callable[[], T], deadline: float) -> T:
+    def _retry[T](self, operation: Callable[[], T], deadline: float) -> T:
         failures = 0
         while True:
             self._is_in_doubt = failures > 0

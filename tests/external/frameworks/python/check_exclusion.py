@@ -1,7 +1,5 @@
 """Starts two instances of each application, sends them concurrent jobs and checks the journal."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Sequence
@@ -25,15 +23,15 @@ PROXY_TIMEOUTS = ("--nodes-timeout", "500ms", "--fencing-timeout", "500ms")
 # `{fd}` is a listening socket that the server inherits.
 WEB_SERVERS = {
     "gunicorn": "gunicorn --bind fd://{fd} --workers 2 --worker-class gevent --no-control-socket django_app",
-    "uwsgi": "uwsgi --http-socket fd://{fd} --master --processes 2 --threads 2 --die-on-term --need-app"
-    " --virtualenv {venv} --module django_app",
+    "uwsgi": "pyuwsgi --http-socket fd://{fd} --master --processes 2 --threads 2 --die-on-term --need-app"
+    " --module django_app",
     "fastapi": "uvicorn --fd {fd} fastapi_app:app",
 }
 
 
 def start(sandbox: Sandbox, command: str, env: dict[str, str], pass_fds: Sequence[int] = ()) -> None:
     """Starts a server in its own process group."""
-    words = [word.format(venv=sys.prefix) for word in command.split()]
+    words = command.split()
     sandbox.spawn(words[0], words, env, GRACE, pass_fds=pass_fds, start_new_session=True)
 
 

@@ -1,7 +1,5 @@
 """A file in which the applications record their critical sections, and the check of that file."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator
