@@ -14,15 +14,25 @@
   </modules>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <grpc.version>1.85.1</grpc.version>
-    <!-- Code from this protoc runs on the protobuf runtimes 3.25 and 4. -->
-    <protoc.version>3.25.8</protoc.version>
-    <shedlock.version>6.6.1</shedlock.version>
-    <slf4j.version>2.0.17</slf4j.version>
-    <spring-integration.version>7.2.0</spring-integration.version>
+    <grpc.version>1.86.0</grpc.version>
+    <protobuf.version>4.37.1</protobuf.version>
+    <shedlock.version>7.12.0</shedlock.version>
+    <slf4j.version>2.0.20</slf4j.version>
+    <spring-integration.version>7.2.1</spring-integration.version>
   </properties>
+
+  <dependencyManagement>
+    <dependencies>
+      <!-- Generated code needs a runtime that is at least as new as protoc. -->
+      <dependency>
+        <groupId>com.google.protobuf</groupId>
+        <artifactId>protobuf-java</artifactId>
+        <version>${protobuf.version}</version>
+      </dependency>
+    </dependencies>
+  </dependencyManagement>
 
   <build>
     <pluginManagement>
@@ -45,10 +55,34 @@
         </plugin>
         <plugin>
           <artifactId>maven-surefire-plugin</artifactId>
-          <version>3.6.1</version>
+          <version>3.7.0</version>
         </plugin>
       </plugins>
     </pluginManagement>
+    <plugins>
+      <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <version>3.8.0</version>
+        <inherited>false</inherited>
+        <executions>
+          <execution>
+            <goals>
+              <goal>enforce</goal>
+            </goals>
+            <configuration>
+              <rules>
+                <requireJavaVersion>
+                  <version>${maven.compiler.release}</version>
+                </requireJavaVersion>
+                <requireMavenVersion>
+                  <version>3.10</version>
+                </requireMavenVersion>
+              </rules>
+            </configuration>
+          </execution>
+        </executions>
+      </plugin>
+    </plugins>
   </build>
 
   <profiles>
@@ -64,9 +98,10 @@
           <plugin>
             <artifactId>maven-compiler-plugin</artifactId>
             <configuration>
-              <!-- "try" warns about a lease that its try block does not refer to. -->
+              <!-- "try" warns about a lease that its try block does not refer to. "serial" and
+                   "fallthrough" warn about protoc's code. Checkstyle finds fall-throughs in ours. -->
               <compilerArgs>
-                <arg>-Xlint:all,-try,-processing,-path</arg>
+                <arg>-Xlint:all,-try,-serial,-fallthrough,-processing,-path</arg>
                 <arg>-Werror</arg>
               </compilerArgs>
             </configuration>
@@ -80,7 +115,7 @@
               <dependency>
                 <groupId>com.puppycrawl.tools</groupId>
                 <artifactId>checkstyle</artifactId>
-                <version>12.3.1</version>
+                <version>14.6.0</version>
               </dependency>
             </dependencies>
             <executions>

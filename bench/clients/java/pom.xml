@@ -17,7 +17,7 @@
       <plugin>
         <groupId>org.codehaus.mojo</groupId>
         <artifactId>exec-maven-plugin</artifactId>
-        <version>3.6.4</version>
+        <version>3.8.1</version>
         <configuration>
           <executable>echo</executable>
           <arguments>
@@ -33,12 +33,14 @@
           <dependency>
             <groupId>com.puppycrawl.tools</groupId>
             <artifactId>checkstyle</artifactId>
-            <version>12.3.1</version>
+            <version>14.6.0</version>
           </dependency>
         </dependencies>
         <configuration>
           <configLocation>google_checks.xml</configLocation>
           <violationSeverity>warning</violationSeverity>
+          <!-- The workers are standalone programs. -->
+          <violationIgnore>PackageDeclaration</violationIgnore>
         </configuration>
       </plugin>
     </plugins>
@@ -51,7 +53,7 @@
         <dependency>
           <groupId>org.redisson</groupId>
           <artifactId>redisson</artifactId>
-          <version>4.8.0</version>
+          <version>4.9.0</version>
         </dependency>
       </dependencies>
     </profile>

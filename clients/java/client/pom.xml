@@ -56,19 +56,19 @@
             <include>redlock/v1/operator.proto</include>
           </includes>
           <checkStaleness>true</checkStaleness>
-          <protocArtifact>com.google.protobuf:protoc:${protoc.version}:exe:${os.detected.classifier}</protocArtifact>
+          <protocArtifact>com.google.protobuf:protoc:${protobuf.version}:exe:${os.detected.classifier}</protocArtifact>
           <pluginId>grpc-java</pluginId>
           <pluginArtifact>io.grpc:protoc-gen-grpc-java:${grpc.version}:exe:${os.detected.classifier}</pluginArtifact>
         </configuration>
         <executions>
-          <!-- The staleness check misses a new include, so each version has its own output. -->
+          <!-- The staleness check misses a new include or generator, so the outputs are versioned. -->
           <execution>
             <id>messages</id>
             <goals>
               <goal>compile</goal>
             </goals>
             <configuration>
-              <outputDirectory>${project.build.directory}/generated-sources/messages-${project.version}</outputDirectory>
+              <outputDirectory>${project.build.directory}/generated-sources/messages-${project.version}-${protobuf.version}</outputDirectory>
             </configuration>
           </execution>
           <execution>
@@ -77,7 +77,7 @@
               <goal>compile-custom</goal>
             </goals>
             <configuration>
-              <outputDirectory>${project.build.directory}/generated-sources/services-${project.version}</outputDirectory>
+              <outputDirectory>${project.build.directory}/generated-sources/services-${project.version}-${grpc.version}</outputDirectory>
             </configuration>
           </execution>
         </executions>
@@ -129,6 +129,8 @@
                     <exclude>META-INF/proguard/**</exclude>
                     <exclude>META-INF/services/reactor.*</exclude>
                     <exclude>META-INF/versions/**</exclude>
+                    <!-- gRPC would try to load epoll's library, which causes a JVM warning. -->
+                    <exclude>**/netty/channel/epoll/**</exclude>
                   </excludes>
                 </filter>
               </filters>

@@ -121,7 +121,7 @@ class LockTypesTest {
     @Test
     void detachedLeaseCanBeAttachedUntilItIsReleased() throws Exception {
       Lease original = client.lock(name, LONG);
-      String lockId = original.detach();
+      final String lockId = original.detach();
       assertThat(Await.result(original.lost())).hasMessageContaining("detached");
       original.close();
       client.close();

@@ -70,9 +70,29 @@ class PackagingTest {
           }
         }
         """);
+    runProbe(directory, "--enable-native-access=ALL-UNNAMED");
+  }
+
+  @Test
+  void plaintextClientCausesNoJvmWarning(@TempDir Path directory) throws Exception {
+    Files.writeString(
+        directory.resolve("Probe.java"),
+        """
+        void main(String[] arguments) throws Exception {
+          try (var client = redlockd.LockClient.builder().servers(arguments[0]).build()) {
+            client.lock("packaging/quiet").close();
+          }
+        }
+        """);
+    assertThat(runProbe(directory, "")).doesNotContain("WARNING");
+  }
+
+  /** Runs Probe.java with only the client's jar and SLF4J, and returns its output. */
+  private static String runProbe(Path directory, String options) throws Exception {
     String classPath = packaged("client.jar") + File.pathSeparator + packaged("slf4j-api");
-    TestCluster.run(
+    return TestCluster.run(
         directory,
-        "java -XX:TieredStopAtLevel=1 -cp '" + classPath + "' Probe.java " + TestCluster.address());
+        "java -XX:TieredStopAtLevel=1 %s -cp '%s' Probe.java %s"
+            .formatted(options, classPath, TestCluster.address()));
   }
 }

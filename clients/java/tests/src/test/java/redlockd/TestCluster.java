@@ -86,8 +86,8 @@ final class TestCluster {
     return start(arguments);
   }
 
-  /** Runs a shell script in a directory, and asserts that it succeeds. */
-  static void run(Path directory, String script) throws Exception {
+  /** Runs a shell script in a directory, asserts that it succeeds, and returns its output. */
+  static String run(Path directory, String script) throws Exception {
     Process shell =
         new ProcessBuilder("sh", "-ec", script)
             .directory(directory.toFile())
@@ -95,6 +95,7 @@ final class TestCluster {
             .start();
     String output = new String(shell.getInputStream().readAllBytes(), StandardCharsets.UTF_8);
     assertEquals(0, shell.waitFor(), output);
+    return output;
   }
 
   private static Server start(List<String> arguments) {
