@@ -18,7 +18,7 @@ final class Durations {
   }
 
   static long nanos(com.google.protobuf.Duration duration) {
-    long seconds = Math.max(0, Math.min(duration.getSeconds(), FOREVER / SECOND));
+    long seconds = Math.clamp(duration.getSeconds(), 0, FOREVER / SECOND);
     return Math.max(0, seconds * SECOND + duration.getNanos());
   }
 

@@ -21,7 +21,7 @@ record ForcedRelease(ProxyRing ring, String name) {
   /** Frees the lock. The result is false if it was not held. */
   CompletableFuture<Boolean> start() {
     return deleteGuards()
-        .thenCompose(ignored -> sendOnce(request().build()))
+        .thenCompose(_ -> sendOnce(request().build()))
         .thenCompose(reply -> deleteAll(revokedLeases(reply.response())))
         .whenComplete(
             (wasHeld, error) -> {
@@ -48,9 +48,9 @@ record ForcedRelease(ProxyRing ring, String name) {
   private CompletableFuture<Boolean> deleteAll(List<String> leases) {
     CompletableFuture<Void> deleted = CompletableFuture.completedFuture(null);
     for (String lease : leases) {
-      deleted = deleted.thenCompose(ignored -> ignoreOtherHolder(send(deletion(lease))));
+      deleted = deleted.thenCompose(_ -> ignoreOtherHolder(send(deletion(lease))));
     }
-    return deleted.thenApply(ignored -> !leases.isEmpty());
+    return deleted.thenApply(_ -> !leases.isEmpty());
   }
 
   /** Ignores the rejection of a deletion because another lease holds the lock. */

@@ -418,7 +418,7 @@ final class HeldLock {
       return outcome
           .handle((wasHeld, error) -> true)
           .completeOnTimeout(true, Proxy.CALL_TIMEOUT, NANOSECONDS)
-          .thenCompose(ignored -> CompletableFuture.failedFuture(earlierLoss));
+          .thenCompose(_ -> CompletableFuture.failedFuture(earlierLoss));
     }
     return outcome.thenAccept(
         wasHeld -> {
@@ -438,7 +438,7 @@ final class HeldLock {
 
   private CompletableFuture<Boolean> startRelease(long until) {
     // An extension that is in flight may change the lock ID.
-    release = extension.thenCompose(ignored -> sendRelease(until));
+    release = extension.thenCompose(_ -> sendRelease(until));
     release.whenComplete((wasHeld, error) -> ended.complete(null));
     ring.loop.addCleanup(release);
     return release;
@@ -510,7 +510,7 @@ final class HeldLock {
     }
     long until = Math.max(releaseAt, holdEnd);
     CompletableFuture<Void> stored =
-        extension.thenComposeAsync(ignored -> storeUntil(until), ring.loop);
+        extension.thenComposeAsync(_ -> storeUntil(until), ring.loop);
     extension = stored.exceptionally(error -> null);
     return stored;
   }

@@ -62,20 +62,15 @@ final class InMemoryProxy implements Transport {
   }
 
   private Object respond(Object request) {
-    if (request instanceof RenewRequest renew) {
-      return table.renew(renew);
-    } else if (request instanceof RenewBatchRequest batch) {
-      return renewBatch(batch);
-    } else if (request instanceof ReleaseRequest release) {
-      return table.release(release);
-    } else if (request instanceof CheckRequest check) {
-      return table.check(check.getLockId());
-    } else if (request instanceof GetRequest get) {
-      return table.get(get.getName());
-    } else if (request instanceof RevokeRequest revoke) {
-      return table.revoke(revoke);
-    }
-    return Int32Value.getDefaultInstance();
+    return switch (request) {
+      case RenewRequest renew -> table.renew(renew);
+      case RenewBatchRequest batch -> renewBatch(batch);
+      case ReleaseRequest release -> table.release(release);
+      case CheckRequest check -> table.check(check.getLockId());
+      case GetRequest get -> table.get(get.getName());
+      case RevokeRequest revoke -> table.revoke(revoke);
+      default -> Int32Value.getDefaultInstance();
+    };
   }
 
   private RenewBatchResponse renewBatch(RenewBatchRequest request) {

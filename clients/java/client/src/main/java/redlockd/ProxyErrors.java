@@ -24,7 +24,7 @@ final class ProxyErrors {
 
   /** Returns a delay with jitter, based on a proxy's hint or on a default if the hint is 0. */
   static long backoff(long hint) {
-    long delay = hint == 0 ? DEFAULT_BACKOFF : Math.max(MIN_BACKOFF, Math.min(hint, MAX_BACKOFF));
+    long delay = hint == 0 ? DEFAULT_BACKOFF : Math.clamp(hint, MIN_BACKOFF, MAX_BACKOFF);
     return ThreadLocalRandom.current().nextLong(delay / 2, delay);
   }
 

@@ -130,7 +130,7 @@ final class RenewalScheduler {
       return;
     }
     // Compare delays, because a suspension moves the lease clock but not a running timer.
-    long delay = Math.max(0, Math.min(time - now, MAX_TICK_INTERVAL));
+    long delay = Math.clamp(time - now, 0, MAX_TICK_INTERVAL);
     if (timer != null) {
       if (timer.getDelay(NANOSECONDS) <= delay) {
         return;
@@ -163,7 +163,7 @@ final class RenewalScheduler {
     for (HeldLock lock : joins.due(now)) {
       Proxy proxy = lock.beginRegularRenewal(now);
       if (proxy != null) {
-        byProxy.computeIfAbsent(proxy, unused -> new ArrayList<>()).add(lock);
+        byProxy.computeIfAbsent(proxy, _ -> new ArrayList<>()).add(lock);
       }
     }
     byProxy.forEach((proxy, locks) -> RenewalBatch.sendAll(proxy, locks, now));

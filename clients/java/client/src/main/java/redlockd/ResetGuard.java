@@ -93,7 +93,7 @@ final class ResetGuard {
               }
               return CompletableFuture.<Void>completedFuture(null);
             })
-        .whenComplete((ignored, error) -> done.complete(null));
+        .whenComplete((_, _) -> done.complete(null));
   }
 
   private synchronized void onDelivered(long covered) {
@@ -120,7 +120,7 @@ final class ResetGuard {
     }
 
     CompletableFuture<Void> closed = new CompletableFuture<>();
-    socket.closeFuture().addListener(ignored -> closed.complete(null));
+    socket.closeFuture().addListener(_ -> closed.complete(null));
     return closed;
   }
 

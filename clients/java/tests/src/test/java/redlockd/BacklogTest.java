@@ -27,7 +27,7 @@ class BacklogTest {
     server.rewrite =
         (request, response) -> {
           responses.add(new CompletableFuture<>());
-          return responses.get(responses.size() - 1);
+          return responses.getLast();
         };
     Proxy proxy = new Proxy("memory", loop, () -> server);
     List<CompletableFuture<?>> replies = new CopyOnWriteArrayList<>();
@@ -86,7 +86,7 @@ class BacklogTest {
             loop,
             () -> {
               connections.add(new ScriptedProxy(locks));
-              return connections.get(connections.size() - 1);
+              return connections.getLast();
             });
     try (LockClient client =
         new LockClient(new ProxyRing(loop, List.of(proxy)), LockClient.builder())) {

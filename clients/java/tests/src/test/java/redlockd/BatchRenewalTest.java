@@ -263,7 +263,7 @@ class BatchRenewalTest {
     final Lease detached = f.follower("detached", 0);
     final Lease held = f.follower("held", 0);
     CompletableFuture<Void> gate = new CompletableFuture<>();
-    f.onBatch((ids, response) -> gate.thenApply(ignored -> response.build()));
+    f.onBatch((ids, response) -> gate.thenApply(_ -> response.build()));
     f.trigger();
     Await.until("the batch", () -> !batches(f.first).isEmpty());
     released.close();

@@ -235,7 +235,7 @@ class ProtocolTest {
   @Test
   void atMostEveryCountsFromTheArrivalOfTheGrant() throws Exception {
     CompletableFuture<Void> gate = new CompletableFuture<>();
-    first.rewrite = (request, response) -> gate.thenApply(ignored -> response);
+    first.rewrite = (request, response) -> gate.thenApply(_ -> response);
     CompletableFuture<Lease> waiter = client.lockAsync("a", LONG.atMostEvery(Await.TIMEOUT));
     Await.until("the request", () -> !first.requests(AcquireRequest.class).isEmpty());
     long beforeGrant = LeaseClock.now();

@@ -150,7 +150,7 @@ class ShedLockContractTest {
             }
           }
           return request instanceof AcquireRequest
-              ? gate.thenApply(ignored -> response)
+              ? gate.thenApply(_ -> response)
               : CompletableFuture.completedFuture(response);
         };
     SimpleLock extended = lock.extend(HOURS, Duration.ZERO).orElseThrow();
