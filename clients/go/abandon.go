@@ -24,7 +24,6 @@ func (a *acquisition) recordUnanswered(at *proxy, unanswered *attempt) {
 // may still be queued or hold the lock.
 func (a *acquisition) abandonUnanswered() {
 	for at, unanswered := range a.unanswered {
-		at, unanswered := at, unanswered
 		a.client.run(func() {
 			if unanswered == nil || !unanswered.awaitResponse(a.client.open) {
 				a.abandon(at)

@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package redlockd
 
 import (
@@ -269,7 +267,7 @@ func TestLookupPassesOverAProxyWithoutAQuorum(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, first, second *mock) {
 		first.on("Get", noQuorum)
 		second.on("Get", respondOK(`{"held": {"owner": "b"}}`))
-		for i := 0; i < 2; i++ {
+		for range 2 {
 			owner, _, _ := client.Leader(context.Background(), "a")
 			expectEqual(t, "owner", owner, "b")
 		}

@@ -63,8 +63,8 @@ func parseAddresses(servers []string, credentials *credentials) ([]address, erro
 }
 
 func parseAddress(text string, hasTLS bool) (found address, reason string) {
-	if strings.HasPrefix(text, unix) {
-		path := strings.TrimPrefix(strings.TrimPrefix(text, unix), "//")
+	if path, ok := strings.CutPrefix(text, unix); ok {
+		path = strings.TrimPrefix(path, "//")
 		if !strings.HasPrefix(path, "/") {
 			return found, "the socket path must be absolute"
 		}

@@ -49,7 +49,7 @@ func (a *acquisition) try(ctx context.Context, proxy *proxy, request acquireRequ
 	}
 	c.run(func() {
 		// A load balancer may hide the half-close, so a grant can arrive until the wait ends.
-		timeout := time.AfterFunc(atLeast(0, waitEnd-a.client.clock.now())+callTimeout, current.cancel)
+		timeout := time.AfterFunc(max(0, waitEnd-a.client.clock.now())+callTimeout, current.cancel)
 		defer timeout.Stop()
 		<-current.done
 		c.discard(current.grant)
@@ -131,7 +131,7 @@ func (c *Client) await(ctx context.Context, current *attempt, proxy *proxy, wait
 		case <-timeout.C:
 			// The time behind other calls does not count as long as the proxy is serving those.
 			left := saturatingAdd(time.Duration(current.dequeuedAt.Load()), wait+margin) - c.clock.now()
-			if left = atMost(left, proxy.timeUntilSilent()); left <= 0 || margin < callTimeout {
+			if left = min(left, proxy.timeUntilSilent()); left <= 0 || margin < callTimeout {
 				if current.wasSent() {
 					proxy.markSuspect()
 				}

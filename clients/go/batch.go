@@ -120,7 +120,7 @@ func (p *proxy) renewBatch(ctx context.Context, renewals []renewRequest) ([]batc
 
 // sendBatch sends an encoded batch. It returns the secrets to redact from the errors in the results.
 // The error is errBatchRejected if the entries must be sent singly instead.
-func (p *proxy) sendBatch(ctx context.Context, pool *connectionPool, method string, body []byte, response interface{}) (secrets func() []string, err error) {
+func (p *proxy) sendBatch(ctx context.Context, pool *connectionPool, method string, body []byte, response any) (secrets func() []string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	status, secrets, err := p.post(ctx, pool, method, body, response)

@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package redlockd
 
 import (
@@ -151,7 +149,7 @@ func TestBatchRenewsRandomLeasesNeitherLateNorTooEarly(t *testing.T) {
 	simulateBatches(t, func(b batchTest) {
 		random := rand.New(rand.NewSource(1))
 		ttls, renewedAt := make(map[string]time.Duration), make(map[string]time.Duration)
-		for i := 0; i < 100; i++ {
+		for i := range 100 {
 			time.Sleep(time.Duration(random.Intn(50)) * time.Millisecond)
 			name := fmt.Sprint(i)
 			ttls[name], renewedAt[name] = time.Duration(3+random.Intn(20))*time.Second, now()
@@ -361,7 +359,7 @@ func TestBatchIsSplitByCountAndEncodedSize(t *testing.T) {
 
 func TestBatchLengthFillsRequestsUpToTheSizeLimit(t *testing.T) {
 	random := rand.New(rand.NewSource(1))
-	for round := 0; round < 20; round++ {
+	for range 20 {
 		var leases []*heldLock
 		var renewals []renewRequest
 		for len(leases) < 100 {

@@ -147,8 +147,8 @@ func New(config Config) (*Client, error) {
 }
 
 // Lock acquires a lock. The returned context is canceled when the lease is lost or released, or
-// when ctx is done. After a loss, its context.Cause wraps the *Lost (from Go 1.20). Canceling ctx
-// does not release the lease. On error, Lock returns ctx itself.
+// when ctx is done. After a loss, its context.Cause wraps the *Lost. Canceling ctx does not release
+// the lease. On error, Lock returns ctx itself.
 //
 // The error is a *Contended, *Unavailable, *NotAllowed or *Invalid, or it matches ctx.Err()
 // according to errors.Is. With [Options.Reentrant], it is a *Lost if the enclosing lease is lost.

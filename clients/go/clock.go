@@ -34,17 +34,3 @@ func saturatingAdd(at, d time.Duration) time.Duration {
 	}
 	return at + d
 }
-
-func atLeast(bound, d time.Duration) time.Duration {
-	if d < bound {
-		return bound
-	}
-	return d
-}
-
-func atMost(bound, d time.Duration) time.Duration {
-	if d > bound {
-		return bound
-	}
-	return d
-}

@@ -89,11 +89,7 @@ func (c *Client) enter() bool {
 // run starts a goroutine that Close waits for. The caller must be one that Close waits for too, or
 // hold c.mu and have checked c.isStopped.
 func (c *Client) run(task func()) {
-	c.work.Add(1)
-	go func() {
-		defer c.work.Done()
-		task()
-	}()
+	c.work.Go(task)
 }
 
 func errClosed() error {

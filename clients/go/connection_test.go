@@ -30,7 +30,7 @@ func TestConcurrentWaitingRequestsReuseTheirConnections(t *testing.T) {
 	client := connect(t, proxy.URL)
 	var mu sync.Mutex
 	connections := make(map[string]bool)
-	for round := 0; round < 3; round++ {
+	for range 3 {
 		var arrived, ended sync.WaitGroup
 		arrived.Add(callers)
 		proxy.on("Acquire", func(w http.ResponseWriter, r *http.Request) {
@@ -41,12 +41,10 @@ func TestConcurrentWaitingRequestsReuseTheirConnections(t *testing.T) {
 			arrived.Wait()
 			respondOK(`{"contended": {}}`)(w, r)
 		})
-		for i := 0; i < callers; i++ {
-			ended.Add(1)
-			go func() {
-				defer ended.Done()
+		for range callers {
+			ended.Go(func() {
 				_, _ = client.first.Load().acquire(context.Background(), acquireRequest{Wait: jsonDuration(time.Minute)})
-			}()
+			})
 		}
 		ended.Wait()
 	}

@@ -2,7 +2,7 @@ package redlockd
 
 import (
 	"context"
-	"crypto/rand"
+	"math/rand/v2"
 	"strings"
 	"time"
 )
@@ -89,11 +89,8 @@ func backoff(hint time.Duration) time.Duration {
 	if hint == 0 {
 		hint = defaultBackoff
 	}
-	hint = atMost(maxBackoff, atLeast(minBackoff, hint))
-	var jitter [1]byte
-	// If this fails, the delay merely has no jitter.
-	_, _ = rand.Read(jitter[:])
-	return hint/2 + hint/2*time.Duration(jitter[0])/256
+	hint = min(maxBackoff, max(minBackoff, hint))
+	return hint/2 + rand.N(hint/2)
 }
 
 // sleep waits for d or until ctx is done.

@@ -63,7 +63,6 @@ func expectError[E error](p pair, err error) (typed E) {
 func TestFeatures(t *testing.T) {
 	t.Parallel()
 	for _, isReal := range []bool{false, true} {
-		isReal := isReal
 		t.Run(map[bool]string{false: "double", true: "proxy"}[isReal], func(t *testing.T) {
 			t.Parallel()
 			connect := redlockdtest.New(t).Client
@@ -79,7 +78,6 @@ func TestFeatures(t *testing.T) {
 				}
 			}
 			for name, test := range features {
-				test := test
 				t.Run(name, func(t *testing.T) {
 					t.Parallel()
 					test(pair{t, connect(), connect()})
@@ -207,12 +205,12 @@ func TestDoubleServesConcurrentCallers(t *testing.T) {
 	client := redlockdtest.New(t).Client()
 	const callers = 64
 	errs := make(chan error, callers)
-	for i := 0; i < callers; i++ {
+	for range callers {
 		go func() {
 			errs <- client.Do(context.Background(), "a", options{Wait: time.Minute}, func(context.Context, *redlockd.Lease) error { return nil })
 		}()
 	}
-	for i := 0; i < callers; i++ {
+	for range callers {
 		if err := <-errs; err != nil {
 			t.Error(err)
 		}

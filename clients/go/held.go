@@ -37,7 +37,7 @@ type heldLock struct {
 
 	mu sync.Mutex
 	// holders maps each lease that has not been released to the function that cancels its context.
-	holders  map[*Lease]func(cause error)
+	holders  map[*Lease]context.CancelCauseFunc
 	isShared bool
 	// minHoldUntil is the end of the AtMostEvery period, or 0 if there is none or the work failed.
 	minHoldUntil time.Duration
@@ -68,7 +68,7 @@ func (c *Client) newLease(ctx context.Context, grant *grant, name string, option
 		client: c, name: name, token: grant.Token, slot: grant.Slot, lockID: &grant.LockID,
 		ttl: options.TTL, notice: options.Notice, maxHoldSignal: never, maxHoldEnd: never,
 		slots: options.Slots, isSubtree: options.Subtree, isShared: options.Shared,
-		released: make(chan struct{}), holders: make(map[*Lease]func(cause error), 1),
+		released: make(chan struct{}), holders: make(map[*Lease]context.CancelCauseFunc, 1),
 		end: grant.end, regularDue: never, releaseAt: never,
 	}
 	at := c.clock.now()
@@ -81,7 +81,7 @@ func (c *Client) newLease(ctx context.Context, grant *grant, name string, option
 	}
 	if options.AtMostFor > 0 {
 		h.maxHoldEnd = saturatingAdd(grant.start(grant.sent, at), options.AtMostFor)
-		h.maxHoldSignal = h.maxHoldEnd - atMost(options.AtMostFor/2, options.Notice)
+		h.maxHoldSignal = h.maxHoldEnd - min(options.AtMostFor/2, options.Notice)
 	}
 	h.planRenewal(grant.from, at)
 	ctx, lease := h.addHolder(ctx, name)
@@ -135,7 +135,7 @@ func (h *heldLock) finishRelease(outcome error, isLate bool) {
 // addHolder returns a new lease of this lock and its context.
 func (h *heldLock) addHolder(ctx context.Context, name string) (context.Context, *Lease) {
 	lease := &Lease{name: name, token: h.token, slot: h.slot, held: h}
-	ctx, h.holders[lease] = withCancelCause(ctx)
+	ctx, h.holders[lease] = context.WithCancelCause(ctx)
 	return ctx, lease
 }
 
@@ -170,7 +170,7 @@ func (h *heldLock) lostAt() time.Duration { return h.end - h.notice }
 
 // validFor returns the time until the lock expires or the client releases it.
 func (h *heldLock) validFor(at time.Duration) time.Duration {
-	return atLeast(0, atMost(h.end, h.maxHoldEnd)-at)
+	return max(0, min(h.end, h.maxHoldEnd)-at)
 }
 
 // checkHeld reports whether the lock is held. It marks the lease as lost once that is due.

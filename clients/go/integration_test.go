@@ -39,7 +39,7 @@ func TestRule7CanceledRequestsLeakNoLease(t *testing.T) {
 	t.Parallel()
 	cluster := testcluster.Start(t)
 	client := connect(t, cluster.URL)
-	for i := 0; i < 300; i++ {
+	for i := range 300 {
 		ctx, cancel := context.WithCancel(context.Background())
 		time.AfterFunc(time.Duration(i%60)*50*time.Microsecond, cancel)
 		// The TTL outlasts the test, so a leaked lease would block the final acquire.
@@ -105,7 +105,7 @@ func TestCloseAfterAThousandLeasesLeaksNoGoroutines(t *testing.T) {
 	forEach := func(call func(i int) error) {
 		const callers = 8
 		var work sync.WaitGroup
-		for caller := 0; caller < callers; caller++ {
+		for caller := range callers {
 			work.Add(1)
 			go func(i int) {
 				defer work.Done()
@@ -188,7 +188,7 @@ func TestManyLeasesAreRenewedInBatches(t *testing.T) {
 		}
 	})
 	firstExpiry := make(map[*Lease]time.Duration)
-	for i := 0; i < 300; i++ {
+	for i := range 300 {
 		_, lease, err := client.Lock(context.Background(), fmt.Sprint(i), Options{TTL: 15 * time.Second, Wait: time.Minute})
 		if err != nil {
 			t.Fatal(err)
@@ -244,7 +244,7 @@ func TestBatchedCallersNeverOverlapAndWaitsAreGranted(t *testing.T) {
 	}
 	testcluster.Until(t, "a call batch", func() bool {
 		concurrently(24, func(caller int) {
-			for round := 0; round < 4; round++ {
+			for range 4 {
 				cycle(caller)
 			}
 		})

@@ -3,6 +3,7 @@ package redlockd
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 )
@@ -97,7 +98,7 @@ type leaseTerm struct {
 // start returns the time on the lease clock at which the validity starts, for a request that was
 // sent at sent. It is never after received, whatever ServedFor the proxy reports.
 func (t leaseTerm) start(sent, received time.Duration) time.Duration {
-	return atMost(saturatingAdd(sent, time.Duration(t.ServedFor)), received)
+	return min(saturatingAdd(sent, time.Duration(t.ServedFor)), received)
 }
 
 // end returns the expiry time on the lease clock for a request with these send and receive times.
@@ -260,12 +261,7 @@ func (r revokeResponse) leases() (ids []string) {
 
 // hasOutcome reports whether the response is complete. An empty lease ID would match any lease.
 func (r revokeResponse) hasOutcome() bool {
-	for _, id := range r.leases() {
-		if id == "" {
-			return false
-		}
-	}
-	return r.Ending != nil || r.Deleted != nil || r.Free != nil
+	return !slices.Contains(r.leases(), "") && (r.Ending != nil || r.Deleted != nil || r.Free != nil)
 }
 
 // errorResponse is an error in the format of the Connect protocol.

@@ -17,7 +17,7 @@ import (
 type recordedRequest struct {
 	at     time.Duration
 	method string
-	fields map[string]interface{}
+	fields map[string]any
 	body   bytes.Buffer
 }
 
@@ -167,12 +167,8 @@ func widenCallBatches(client *Client) {
 // concurrently runs call in count goroutines and waits for them.
 func concurrently(count int, call func(i int)) {
 	var running sync.WaitGroup
-	for i := 0; i < count; i++ {
-		running.Add(1)
-		go func(i int) {
-			defer running.Done()
-			call(i)
-		}(i)
+	for i := range count {
+		running.Go(func() { call(i) })
 	}
 	running.Wait()
 }

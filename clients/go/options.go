@@ -113,9 +113,9 @@ func (o Options) withDefaults(owner string) Options {
 		o.TTL = defaultTTL
 	}
 	if o.Notice == 0 {
-		o.Notice = atMost(maxDefaultNotice, o.TTL/20)
+		o.Notice = min(maxDefaultNotice, o.TTL/20)
 	}
-	o.Notice = atMost(o.TTL/2, o.Notice)
+	o.Notice = min(o.TTL/2, o.Notice)
 	if o.Owner == "" {
 		o.Owner = owner
 	}
@@ -125,7 +125,7 @@ func (o Options) withDefaults(owner string) Options {
 // storedFor returns how long the nodes must keep the lock without a renewal, or 0 by default.
 func (o Options) storedFor() time.Duration {
 	if o.HoldUntilReleased {
-		return atLeast(o.AtMostEvery, o.AtMostFor)
+		return max(o.AtMostEvery, o.AtMostFor)
 	}
 	return o.AtMostEvery
 }
@@ -139,5 +139,5 @@ func (o Options) firstTTL() time.Duration {
 	if period == 0 {
 		return o.TTL
 	}
-	return atLeast(o.TTL, saturatingAdd(period, period/100+clockStepMargin))
+	return max(o.TTL, saturatingAdd(period, period/100+clockStepMargin))
 }

@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package redlockd
 
 import (
@@ -71,7 +69,7 @@ func TestCloseWaitsUpToTenSecondsForPeriodicWork(t *testing.T) {
 
 			client.Close()
 
-			expectEqual(t, "duration of Close", now()-time.Second, atMost(10*time.Second, timeToStop))
+			expectEqual(t, "duration of Close", now()-time.Second, min(10*time.Second, timeToStop))
 			expectEqual(t, "releases", len(proxy.requests("Release")), releases)
 			time.Sleep(time.Minute)
 			expectEqual(t, "keepFor", proxy.requests("Release")[0].duration("keepFor"), 0)
@@ -93,7 +91,7 @@ func TestAtMostForSignalsThenReleases(t *testing.T) {
 	for limit, signal := range map[time.Duration]time.Duration{25 * time.Second: 23 * time.Second, 60 * time.Millisecond: 30 * time.Millisecond} {
 		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 			ctx, lease := mustLock(t, client, Options{AtMostFor: limit, Notice: 2 * time.Second})
-			expectEqual(t, "validity", lease.ValidFor(), atMost(limit, defaultTTL))
+			expectEqual(t, "validity", lease.ValidFor(), min(limit, defaultTTL))
 			<-ctx.Done()
 			expectEqual(t, "signal time", now(), signal)
 			time.Sleep(time.Minute)

@@ -30,7 +30,7 @@ func (c *Client) awaitPeriodicWork() {
 	deadlines := make(map[*heldLock]time.Duration)
 	c.mu.Lock()
 	for lock, periodEnd := range c.periodicWork {
-		deadlines[lock] = atMost(periodEnd, c.closedAt+retryTimeout)
+		deadlines[lock] = min(periodEnd, c.closedAt+retryTimeout)
 	}
 	c.mu.Unlock()
 

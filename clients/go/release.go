@@ -25,7 +25,7 @@ type endedLease struct {
 // or the lock has become free by itself. The error is errNotHeld if the lease had already ended.
 func (c *Client) release(ctx context.Context, first *proxy, lease endedLease) error {
 	// Release an expired lease too, because a renewal whose response was lost may have extended it.
-	deadline := atLeast(saturatingAdd(c.clock.now(), callTimeout), atLeast(lease.end, lease.storedUntil))
+	deadline := max(saturatingAdd(c.clock.now(), callTimeout), lease.end, lease.storedUntil)
 	var errs proxyErrors
 	mayHaveReleased := false
 	for proxy := first; ; proxy = c.passOver(proxy) {
@@ -63,7 +63,7 @@ func (c *Client) sendRelease(ctx context.Context, proxy *proxy, lease endedLease
 		return response, err
 	}
 	defer lane.releases.release()
-	request := releaseRequest{LockID: lease.lockID, KeepFor: jsonDuration(atLeast(0, lease.minHoldUntil-c.clock.now()))}
+	request := releaseRequest{LockID: lease.lockID, KeepFor: jsonDuration(max(0, lease.minHoldUntil-c.clock.now()))}
 	// Close cancels batches, so a release that outlasts Close is sent singly.
 	if ctx == c.calls {
 		defer proxy.batcher.trackCall()()

@@ -131,19 +131,19 @@ func (h *heldLock) beginAttempt(at time.Duration) *proxy {
 	h.awaited = via
 	h.next = via.next
 	h.attempts++
-	h.due = at + atLeast(h.ttl/20, (h.lostAt()-at)/4)
+	h.due = at + max(h.ttl/20, (h.lostAt()-at)/4)
 	return via
 }
 
 // applyRenewal extends a held lease or marks it as lost.
 func (h *heldLock) applyRenewal(via *proxy, result renewal, at time.Duration) {
 	if result.lossReason != "" {
-		h.end = atMost(h.end, result.end)
+		h.end = min(h.end, result.end)
 		h.markLost(result.lossReason)
 		h.client.reportRenewalError(h.name, h.lost)
 		return
 	}
-	h.end = atLeast(h.end, result.end)
+	h.end = max(h.end, result.end)
 	h.planRenewal(via, at)
 }
 
@@ -153,10 +153,10 @@ func (h *heldLock) planRenewal(by *proxy, at time.Duration) {
 	// An outage ends for all leases at once. They return to their old rhythm, or they would be
 	// renewed in one burst from then on. Only the first of several responses ends the period.
 	if h.attempts > 0 && period > 0 {
-		lateness := atLeast(at-h.regularDue, 0) % period
+		lateness := max(at-h.regularDue, 0) % period
 		h.regularDue = at + period - lateness
 	}
-	h.regularDue = atMost(h.regularDue, at+atMost(period, (h.lostAt()-at)/2))
+	h.regularDue = min(h.regularDue, at+min(period, (h.lostAt()-at)/2))
 	h.due = h.regularDue
 	h.last, h.next, h.errs, h.attempts = by, by, proxyErrors{}, 0
 }

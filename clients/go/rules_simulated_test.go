@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package redlockd
 
 import (
@@ -56,7 +54,7 @@ func TestRule4RetriesKeepTheRequestID(t *testing.T) {
 		})
 		mustLock(t, client, Options{Wait: 30 * time.Second})
 		requests := append(first.requests("Acquire"), second.requests("Acquire")...)
-		attempts := make(map[interface{}]bool)
+		attempts := make(map[any]bool)
 		for _, request := range requests {
 			attempts[request.fields["attempt"]] = true
 			if id := request.text("requestId"); id != requests[0].text("requestId") || len(id) != 24 {
@@ -88,7 +86,7 @@ func TestRule4OptionsMapToRequestFields(t *testing.T) {
 			mustLock(t, client, options)
 			all := proxy.requests("Acquire")
 			request := all[len(all)-1].fields
-			fields := []interface{}{request["mode"], request["moreNames"], request["subtree"], request["reason"]}
+			fields := []any{request["mode"], request["moreNames"], request["subtree"], request["reason"]}
 			if text, _ := json.Marshal(fields); string(text) != kind {
 				t.Errorf("%+v: %s", options, text)
 			}

@@ -24,8 +24,7 @@ func (c *Client) startRenewing(lease *heldLock) bool {
 	}
 	if !c.isRenewing {
 		c.isRenewing = true
-		c.renewer.Add(1)
-		go c.renewLoop()
+		c.renewer.Go(c.renewLoop)
 	}
 	lease.mu.Lock()
 	defer lease.mu.Unlock()
@@ -42,7 +41,6 @@ func (c *Client) wakeRenewer() {
 }
 
 func (c *Client) renewLoop() {
-	defer c.renewer.Done()
 	for {
 		nextCheck, isRenewing := c.tick()
 		if !isRenewing {
@@ -74,7 +72,7 @@ func (c *Client) tick() (nextCheck time.Duration, isRenewing bool) {
 	if hasBatchableRenewal {
 		c.startBatchableRenewals(at)
 	}
-	c.nextCheck = atMost(at+maxTickInterval, c.ticks.earliest())
+	c.nextCheck = min(at+maxTickInterval, c.ticks.earliest())
 	c.isRenewing = len(c.ticks) > 0
 	return c.nextCheck, c.isRenewing
 }
@@ -125,7 +123,7 @@ func (h *heldLock) reschedule() {
 	case h.lost != nil:
 		tickAt = h.releaseAt
 	default:
-		tickAt = atMost(atMost(h.lostAt(), h.maxHoldSignal), h.due)
+		tickAt = min(h.lostAt(), h.maxHoldSignal, h.due)
 		if h.attempts == 0 {
 			joinAt = h.due - h.ttl/joinWindowDivisor
 		} else if h.canBatch() {

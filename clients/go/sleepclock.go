@@ -32,7 +32,7 @@ func (c *sleepAwareClock) now() time.Duration {
 
 	if jump := wall - monotonic - c.wallLead; jump.Abs() > minClockJump {
 		c.wallLead += jump
-		c.suspended += atLeast(0, jump)
+		c.suspended += max(0, jump)
 	}
 	return monotonic + c.suspended
 }

@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package redlockd
 
 import (
@@ -108,7 +106,7 @@ func TestTimingFailedRenewalIsRetriedAtEveryProxy(t *testing.T) {
 func TestTimingBacklogOfOtherCallsDoesNotDelayARenewal(t *testing.T) {
 	for leases, method := range map[int]string{1: "Renew", 2: "RenewBatch"} {
 		simulate(t, func(t *testing.T, client *Client, first, _ *mock) {
-			for i := 0; i < leases; i++ {
+			for range leases {
 				mustLock(t, client, Options{TTL: 3 * time.Second})
 			}
 			first.on("Get", hangs)

@@ -40,8 +40,7 @@ func NewElector(client *redlockd.Client, name string, options redlockd.Options) 
 		err := client.Lead(ctx, name, options, func(held context.Context, lease *redlockd.Lease) error {
 			e.set(held, lease, errNotLeader)
 			<-held.Done()
-			var lost *redlockd.Lost
-			if errors.As(lease.Err(), &lost) {
+			if lost, ok := errors.AsType[*redlockd.Lost](lease.Err()); ok {
 				log.Printf("gocronlock: no longer the leader: %v", lost)
 				// Returning releases the lock, so first give running jobs the remaining time to stop.
 				stopping, cancel := context.WithTimeout(ctx, lost.Left)

@@ -49,7 +49,7 @@ func (s *transcript) leader(name string) {
 }
 
 func manyNames(count int, format string) (names []string) {
-	for i := 0; i < count; i++ {
+	for i := range count {
 		names = append(names, fmt.Sprintf(format, i))
 	}
 	return names
@@ -89,7 +89,7 @@ func recordConflicts(s *transcript) {
 	for _, held := range kinds {
 		held.Owner = "holder"
 		lease := s.lock("//a/b", held)
-		for round := 0; round < 2; round++ {
+		for range 2 {
 			for _, name := range []string{"//a", "//a/b", "//a/b/c", "//a/c"} {
 				s.leader(name)
 				for _, wanted := range kinds {

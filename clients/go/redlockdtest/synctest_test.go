@@ -1,8 +1,3 @@
-//go:build go1.25
-
-// testing/synctest needs the timers of Go 1.23, which the version in go.mod would disable.
-//go:debug asynctimerchan=0
-
 package redlockdtest
 
 import (

@@ -152,10 +152,7 @@ func describe(blocked *conflict, isSemaphore bool) object {
 }
 
 func (s *Service) renew(r request) (object, error) {
-	ttl := time.Duration(r.TTL)
-	if ttl > s.maxTTL {
-		ttl = s.maxTTL
-	}
+	ttl := min(time.Duration(r.TTL), s.maxTTL)
 	if err := checkTTL(ttl, s.maxTTL); err != nil {
 		return nil, err
 	}

@@ -81,8 +81,7 @@ func (d *driver) hold(ctx context.Context, c command, h *holder) error {
 		return err
 	case <-h.held.Done():
 	}
-	var lost *redlockd.Lost
-	if errors.As(h.lease.Err(), &lost) {
+	if lost, ok := errors.AsType[*redlockd.Lost](h.lease.Err()); ok {
 		d.emit(c.ID, "lost", event{"detail": lost.Detail, "valid_for": lost.Left.Milliseconds()})
 	}
 	close(h.watched)

@@ -170,11 +170,7 @@ func (d *driver) cancel(id int) {
 }
 
 func (d *driver) run(work func()) {
-	d.work.Add(1)
-	go func() {
-		defer d.work.Done()
-		work()
-	}()
+	d.work.Go(work)
 }
 
 // shutdown cancels all requests, releases all leases and waits for the commands to finish.
@@ -185,7 +181,6 @@ func (d *driver) shutdown() {
 	}
 	d.mu.Unlock()
 	for _, h := range d.allHolders() {
-		h := h
 		if !h.endBlock(nil) {
 			d.run(func() { _ = h.lease.Release() })
 		}

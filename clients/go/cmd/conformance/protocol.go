@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"maps"
 	"time"
 
 	redlockd "redlockd/clients/go"
@@ -54,10 +55,10 @@ func (c command) options() redlockd.Options {
 }
 
 // event holds the fields of one output line.
-type event map[string]interface{}
+type event map[string]any
 
 // tokenOf returns the value of an event's token field, which is null if the lease has none.
-func tokenOf(lease *redlockd.Lease) interface{} {
+func tokenOf(lease *redlockd.Lease) any {
 	if !lease.HasToken() {
 		return nil
 	}
@@ -98,9 +99,7 @@ func (d *driver) fail(id int, err error) {
 
 func (d *driver) emit(id int, is string, more event) {
 	line := event{"id": id, "is": is}
-	for name, value := range more {
-		line[name] = value
-	}
+	maps.Copy(line, more)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	// A write error means that the test has stopped reading.

@@ -1,7 +1,7 @@
 // A separate module, so that the client itself does not depend on redsync.
 module redlockd/clients/go/examples/redsync
 
-go 1.26.0
+go 1.27
 
 require (
 	github.com/go-redsync/redsync/v4 v4.18.1

@@ -1,7 +1,7 @@
 // A separate module, so that the client itself does not depend on gocron.
 module redlockd/clients/go/gocronlock/integration
 
-go 1.22
+go 1.27
 
 require (
 	github.com/go-co-op/gocron/v2 v2.23.2

@@ -1,9 +1,0 @@
-//go:build go1.20
-
-package redlockd
-
-import "context"
-
-func withCancelCause(parent context.Context) (context.Context, func(cause error)) {
-	return context.WithCancelCause(parent)
-}
