@@ -30,8 +30,6 @@ export async function runJob(held, work) {
     return await enclosing.run([...enclosing.getStore() ?? [], held].filter((job) => running.has(job)), work);
   } finally {
     running.delete(held);
-    // Before Node 24, a storage in use slows down every promise of the program.
-    if (running.size === 0) enclosing.disable();
   }
 }
 

@@ -5,7 +5,7 @@ import { Worker } from "node:worker_threads";
 import WORKER_SOURCE from "../generated/worker-source.cjs";
 
 /** The options that would load the program's code in the worker, or change how its own is loaded. */
-const LOADER_OPTIONS = ["-r", "--require", "--import", "--loader", "--experimental-loader", "--input-type", "--experimental-default-type"];
+const LOADER_OPTIONS = ["-r", "--require", "--import", "--loader", "--experimental-loader", "--input-type"];
 /** One word of `NODE_OPTIONS`. Double quotes protect spaces, and contain backslash escapes. */
 const WORD = /(?:[^ "]|"(?:\\.|[^"\\])*")+/gs;
 

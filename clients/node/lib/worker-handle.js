@@ -368,7 +368,7 @@ export class WorkerHandle {
       if (messages === "time") publishTime(timeCell);
       else for (const message of JSON.parse(messages)) this.#onMessage(message);
     });
-    worker.on("error", (error) => { reason = `the renewal worker thread failed: ${error.message}`; });
+    worker.on("error", (/** @type {Error} */ error) => { reason = `the renewal worker thread failed: ${error.message}`; });
     worker.on("exit", () => {
       removeExitHook();
       this.#onExit(reason);

@@ -11,8 +11,11 @@ const WORKER = new URL("redlock/worker.js", import.meta.url).pathname;
 
 const countOverlaps = (workers) => workers.flatMap(({ lines }) => lines).filter((holders) => holders !== "1").length;
 
+/** The number of workers so far. They alternate between two versions of ioredis. */
+let workerCount = 0;
+
 function start(t, { server, proxy }, stage) {
-  const env = { REDLOCKD_SERVER: proxy.url, REDLOCKD_STAGE: stage, REDLOCKD_NAMESPACE: "shop", FORCE_COLOR: "0" };
+  const env = { REDLOCKD_SERVER: proxy.url, REDLOCKD_STAGE: stage, REDLOCKD_NAMESPACE: "shop", IOREDIS: workerCount++ % 2 ? "5" : "latest", FORCE_COLOR: "0" };
   return new Program(t, process.execPath, [WORKER, JSON.stringify(server)], env);
 }
 

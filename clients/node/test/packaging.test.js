@@ -1,7 +1,7 @@
 // Installs the packed package outside the checkout and uses it directly and through esbuild.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
 import fs from "node:fs";
 import { createRequire } from "node:module";
 import { join } from "node:path";
@@ -12,10 +12,15 @@ import { Program, folder, mock, until } from "./support.js";
 
 const require = createRequire(import.meta.url);
 const { buildSync } = require("esbuild");
-const ts = require("typescript");
+const TSC = join(require.resolve("typescript/package.json"), "../bin/tsc");
 
-/** Each resolution mode of TypeScript, with a `module` option and the file extensions that suit it. */
-const RESOLUTION_MODES = [["node10", "commonjs", ["ts"]], ["node16", "node16", ["cts", "mts"]], ["nodenext", "nodenext", ["cts", "mts"]], ["bundler", "esnext", ["ts"]]];
+/** The compiler options for each resolution mode of TypeScript, and the file extensions that suit it. */
+const RESOLUTION_MODES = {
+  "node16": [{ module: "node16" }, ["cts", "mts"]],
+  "nodenext": [{ module: "nodenext" }, ["cts", "mts"]],
+  "bundler": [{ module: "esnext", moduleResolution: "bundler" }, ["ts"]],
+  "bundler, with the types of node-redlock": [{ module: "esnext", moduleResolution: "bundler", paths: { redlock: ["./node_modules/redlock/dist/index.d.ts"] } }, ["ts"]],
+};
 
 /** A program that takes a lock and blocks its event loop until standard input closes. */
 const BODY = `redlockd.using("a", { ttl: 600 }, () => { fs.readFileSync(0); }).then(() => console.log("done"));`;
@@ -87,17 +92,16 @@ test("the installed package", async (t) => {
     assert.equal(await new Program(t, process.execPath, [file("drop-in.mjs")]).ended, 0);
   });
 
-  for (const [moduleResolution, module, extensions] of RESOLUTION_MODES) {
-    await t.test(`has types under ${moduleResolution}`, () => {
-      const roots = extensions.map((extension) => file(`program.${extension}`));
-      for (const root of roots) fs.copyFileSync(new URL("types/installed.ts", import.meta.url), root);
+  for (const [mode, [options, extensions]] of Object.entries(RESOLUTION_MODES)) {
+    await t.test(`has types under ${mode}`, () => {
+      const files = extensions.map((extension) => `program.${extension}`);
+      for (const name of files) fs.copyFileSync(new URL("types/installed.ts", import.meta.url), file(name));
       const typeRoots = [join(require.resolve("@types/node/package.json"), "../..")];
-      const settings = { moduleResolution, module, strict: true, target: "es2022", lib: ["es2022"], typeRoots, types: ["node"] };
-      const program = ts.createProgram(roots, ts.convertCompilerOptionsFromJson(settings, file(".")).options);
+      const compilerOptions = { ...options, noEmit: true, strict: true, target: "es2022", lib: ["es2022"], typeRoots, types: ["node"] };
+      fs.writeFileSync(file("tsconfig.json"), JSON.stringify({ compilerOptions, files }));
 
-      const ownFiles = program.getSourceFiles().filter(({ fileName }) => roots.includes(fileName) || fileName.includes("/node_modules/redlockd/"));
-      const problems = ownFiles.flatMap((source) => ts.getPreEmitDiagnostics(program, source));
-      assert.equal(ts.formatDiagnostics(problems, ts.createCompilerHost({})), "");
+      const { status, stdout, stderr } = spawnSync(process.execPath, [TSC, "--project", file(".")], { encoding: "utf8" });
+      assert.deepEqual([stdout + stderr, status], ["", 0]);
     });
   }
 });

@@ -8,7 +8,7 @@ import { Invalid, Lost, NotAllowed, Unavailable } from "../index.js";
 import { nameMapping, sha256 } from "../lib/redlock/names.js";
 import { FakeService } from "../testing.js";
 import { HANG, granted, invalidField, refused } from "./mock.js";
-import { ExecutionError, Lock, Redis, Redlock } from "./redlock/packages.js";
+import { ExecutionError, Lock, Redis, Redis5, Redlock } from "./redlock/packages.js";
 import { simulated } from "./simulation.js";
 import { failure } from "./support.js";
 
@@ -60,11 +60,13 @@ test("keys have the same lock names as in the Python client", () => {
 });
 
 test("a lock name has the database and the key prefix, in any order of the clients", () => {
-  const clients = [new Redis("redis://127.0.0.1/3", { ...LAZY, keyPrefix: "app:" }), new Redis({ ...LAZY, db: 12 })];
-  const cluster = new Redis.Cluster([], { ...LAZY, redisOptions: { keyPrefix: "app:" } });
+  for (const Connection of [Redis, Redis5]) {
+    const clients = [new Connection("redis://127.0.0.1/3", { ...LAZY, keyPrefix: "app:" }), new Connection({ ...LAZY, db: 12 })];
+    const cluster = new Connection.Cluster([], { ...LAZY, redisOptions: { keyPrefix: "app:" } });
 
-  const names = [clients, clients.toReversed(), [cluster]].map((list) => nameMapping("shop", list)("a"));
-  assert.deepEqual(names, ["shop/3/app:a", "shop/3/app:a", "shop/0/app:a"]);
+    const names = [clients, clients.toReversed(), [cluster]].map((list) => nameMapping("shop", list)("a"));
+    assert.deepEqual(names, ["shop/3/app:a", "shop/3/app:a", "shop/0/app:a"]);
+  }
 });
 
 test("the retry settings become one wait, and the request does not reveal the value", simulated(async (sim) => {

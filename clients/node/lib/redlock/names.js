@@ -8,10 +8,10 @@ const HASH_PREFIX = "sha256:";
 const PRINTABLE_ASCII = /^[ -~]*$/;
 
 /**
- * Returns a hexadecimal hash. The faster `crypto.hash` needs Node 20.12.
+ * Returns a hexadecimal hash.
  * @param {string | Buffer} data
  */
-export const sha256 = (data) => crypto.hash?.("sha256", data) ?? crypto.createHash("sha256").update(data).digest("hex");
+export const sha256 = (data) => crypto.hash("sha256", data);
 
 /** @param {unknown} key a key in any form that ioredis accepts */
 const toBytes = (key) => (Buffer.isBuffer(key) ? key : Buffer.from(String(key ?? "")));

@@ -3,9 +3,9 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { ExecutionError, Library, Redlock, connect } from "./packages.js";
+import { ExecutionError, Library, Redis, Redis5, Redlock, connect } from "./packages.js";
 
-const redis = connect(JSON.parse(process.argv[2]), { keyPrefix: "app:" });
+const redis = connect(JSON.parse(process.argv[2]), { keyPrefix: "app:" }, process.env.IOREDIS === "5" ? Redis5 : Redis);
 const redlock = new (process.env.REDLOCKD_STAGE === "library" ? Library : Redlock)([redis], { retryCount: 50, retryDelay: 10, retryJitter: 5 });
 process.stdin.resume();
 

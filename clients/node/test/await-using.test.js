@@ -1,4 +1,4 @@
-// Tests of `await using`, which Node 20 cannot parse. `../check` runs them with Node 24.
+// Tests of `await using`.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
