@@ -163,17 +163,20 @@ class ProgramExit(ProcessTest):
         self.assertEqual(printed, ["7"])
 
     def test_interrupt_releases_locks(self):
+        # If a signal arrives just before a sleep starts, Python handles it only after the sleep.
         threads = """
             with client.lock("a"):
                 print("ready", flush=True)
-                time.sleep(60)
+                while True:
+                    time.sleep(0.1)
         """
         tasks = """
             import asyncio
             async def main():
                 async with redlockd.aio.lock("a"):
                     print("ready", flush=True)
-                    await asyncio.sleep(60)
+                    while True:
+                        await asyncio.sleep(0.1)
             asyncio.run(main())
         """
         for number, text in enumerate((threads, tasks)):
