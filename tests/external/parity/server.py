@@ -23,15 +23,16 @@ def wait_until(is_met: Callable[[], object], expectation: str) -> None:
 
 def connect_as_admin(address: Address) -> Any:
     """Returns a client without retries. It is untyped, because each reply has a different type."""
-    # Omitting the library's name and version saves two round trips, which would lengthen an outage.
+    # RESP3 and the library's name and version each cost round trips, which would lengthen an outage.
     return redis.Redis(
         *address,
         username=ADMIN,
         password=ADMIN,
         decode_responses=True,
         retry=Retry(NoBackoff(), 0),
-        lib_name=None,
-        lib_version=None,
+        socket_timeout=None,
+        protocol=2,
+        driver_info=None,
     )
 
 

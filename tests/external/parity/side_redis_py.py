@@ -23,7 +23,16 @@ from .side import Lease, LockFailure
 
 @cache
 def _client(address: Address, password: str | None, timeout: float) -> redis.Redis:
-    return redis.Redis(*address, password=password, socket_timeout=timeout, retry=Retry(NoBackoff(), 0))
+    """Returns a client without the default pool limit and RESP3 handshake, which would handicap it."""
+    return redis.Redis(
+        *address,
+        password=password,
+        socket_timeout=timeout,
+        socket_connect_timeout=timeout,
+        retry=Retry(NoBackoff(), 0),
+        max_connections=2**31,
+        protocol=2,
+    )
 
 
 class RedisPySide:
