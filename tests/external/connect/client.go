@@ -10,7 +10,8 @@ import (
 
 	"check/locks"
 	"check/locks/locksconnect"
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
 )
 
 func must[T any](value T, err error) T {
@@ -20,22 +21,22 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func check(name string, httpClient *http.Client, options ...connect.ClientOption) {
+func check(name string, httpClient *http.Client, options ...connecthttp.Option) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	client := locksconnect.NewLockServiceClient(httpClient, os.Args[1], options...)
-	events := must(client.Watch(ctx, connect.NewRequest(&locks.WatchRequest{Scope: &locks.WatchRequest_Name{Name: name}})))
-	for events.Receive() && events.Msg().Kind != locks.WatchEventKind_WATCH_EVENT_KIND_COMPLETE {
+	client := locksconnect.NewLockServiceClient(connect.NewClient(connecthttp.NewTransport(httpClient, os.Args[1], options...)))
+	events := must(client.Watch(ctx, &locks.WatchRequest{Scope: &locks.WatchRequest_Name{Name: name}}))
+	for must(events.Receive()).Kind != locks.WatchEventKind_WATCH_EVENT_KIND_COMPLETE {
 	}
-	granted := must(client.Acquire(ctx, connect.NewRequest(&locks.AcquireRequest{Name: name}))).Msg.GetGranted()
-	if !events.Receive() || events.Msg().Name != name {
-		log.Panicf("%s: no event: %v", name, events.Err())
+	granted := must(client.Acquire(ctx, &locks.AcquireRequest{Name: name})).GetGranted()
+	if event := must(events.Receive()); event.Name != name {
+		log.Panicf("%s: unexpected event: %v", name, event)
 	}
-	released := must(client.Release(ctx, connect.NewRequest(&locks.ReleaseRequest{LockId: granted.LockId})))
-	if released.Msg.Outcome != locks.ReleaseOutcome_RELEASE_OUTCOME_RELEASED {
-		log.Panicf("%s: not released: %v", name, released.Msg)
+	released := must(client.Release(ctx, &locks.ReleaseRequest{LockId: granted.LockId}))
+	if released.Outcome != locks.ReleaseOutcome_RELEASE_OUTCOME_RELEASED {
+		log.Panicf("%s: not released: %v", name, released)
 	}
-	if _, err := client.Acquire(ctx, connect.NewRequest(&locks.AcquireRequest{})); connect.CodeOf(err) != connect.CodeInvalidArgument {
+	if _, err := client.Acquire(ctx, &locks.AcquireRequest{}); connect.CodeOf(err) != connect.CodeInvalidArgument {
 		log.Panicf("%s: unexpected result of an invalid request: %v", name, err)
 	}
 	fmt.Println("ok:", name)
@@ -46,7 +47,7 @@ func main() {
 	protocols.SetUnencryptedHTTP2(true)
 	http2 := &http.Client{Transport: &http.Transport{Protocols: protocols}}
 	check("connect-go, defaults", http.DefaultClient)
-	check("connect-go, gzip", http.DefaultClient, connect.WithSendGzip())
-	check("connect-go, JSON, gzip", http2, connect.WithProtoJSON(), connect.WithSendGzip())
-	check("connect-go, gRPC, gzip", http2, connect.WithGRPC(), connect.WithSendGzip())
+	check("connect-go, gzip", http.DefaultClient, connecthttp.WithSendGzip())
+	check("connect-go, JSON, gzip", http2, connecthttp.WithProtoJSON(), connecthttp.WithSendGzip())
+	check("connect-go, gRPC, gzip", http2, connecthttp.WithGRPC(), connecthttp.WithSendGzip())
 }
