@@ -268,3 +268,26 @@ test("on the test double, a lock follows fake timers", async (t) => {
   t.mock.timers.tick(1);
   assert(!service.isHeld("shop/0/a"));
 });
+
+test("`both` makes another attempt if its wait ends just after the first refusal", async (t) => {
+  t.mock.timers.enable({ apis: ["Date"], now: Date.now() });
+
+  const acquire = (retryCount) => {
+    const service = new FakeService();
+    const free = service.occupy("shop/0/a");
+    let calls = 0;
+    // The second script releases the library's lock after the refusal.
+    const evalsha = async (_, count) => {
+      if (++calls === 2) {
+        free();
+        t.mock.timers.tick(60_000);
+      }
+      return count;
+    };
+    const redlock = new Redlock([{ evalsha }], { stage: "both", namespace: "shop", client: service.client() });
+    return redlock.acquire(["a"], 5_000, { retryCount, retryDelay: 200 });
+  };
+
+  await (await acquire(2)).release();
+  await assert.rejects(acquire(0), ExecutionError);
+});

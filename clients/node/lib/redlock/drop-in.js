@@ -308,8 +308,11 @@ export function defineRedlock(library) {
         const lease = await this.#acquireLease(identity, duration, 0, settings).catch(async (error) => {
           // Wait without the key, which a killed process would leave for its whole duration.
           await super.release(first, NO_RETRIES).catch(() => {});
-          const isTemporary = error.cause instanceof Contended || error.cause instanceof Unavailable;
-          if (!isTemporary || timeLeft() === 0) throw error;
+          const isContended = error.cause instanceof Contended;
+          const isTemporary = isContended || error.cause instanceof Unavailable;
+          // The library counts attempts, so a blocked event loop must not use up the retries.
+          const mayRetry = timeLeft() > 0 || (isContended && retryCount !== 0);
+          if (!isTemporary || !mayRetry) throw error;
           return this.#acquireLease(identity, duration, timeLeft(), settings);
         });
 
