@@ -39,8 +39,7 @@ doc:
 
 ## check-macos: Type-check the proxy and the load generator for macOS
 ## check-windows: Type-check the Rust client for Windows
-## check-msrv: Type-check the workspace with the minimum supported Rust version
-check-macos check-windows check-msrv:
+check-macos check-windows:
 	tools/cross-check $(@:check-%=%) $(ARGS)
 
-.PHONY: lint-scripts deny clippy doc check-macos check-windows check-msrv
+.PHONY: lint-scripts deny clippy doc check-macos check-windows

@@ -48,7 +48,8 @@ pub fn run(args: &DevArgs) -> ExitCode {
     match ProxyConfig::resolve(&layers) {
         Err(errors) => report_config_errors(&errors),
         Ok(config) => {
-            output_exit_code(output::lines(&server_list(args, &cluster, &urls)));
+            // The proxy serves even if nobody reads the list.
+            let _ = output_exit_code(output::lines(&server_list(args, &cluster, &urls)));
             ProxyProcess::new(config, layers, None).serve(Some(cluster))
         }
     }

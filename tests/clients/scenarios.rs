@@ -168,7 +168,7 @@ pub async fn a_long_hold_outlasts_its_holder(program: Program) {
 
     fixture.driver.kill();
     let refusal = contended(&mut fixture.servers.second.client().await, request_for("a")).await;
-    assert!(std_duration(refusal.hold_left) > Duration::from_secs(22 * 3_600));
+    assert!(std_duration(refusal.hold_left) > Duration::from_hours(22));
 }
 
 /// Checks that a release reports a loss that no renewal has found yet. A test double signals every

@@ -89,7 +89,7 @@ impl Restored {
             "hash" => "HSET",
             "zset" => {
                 // A score is an expiry time, and `ZADD` takes it before the member.
-                for pair in words.chunks_exact_mut(2) {
+                for pair in words.as_chunks_mut::<2>().0 {
                     pair[1] = (pair[1].parse::<i64>().unwrap() + age_ms(key)).to_string();
                     pair.swap(0, 1);
                 }
@@ -146,7 +146,7 @@ fn check_job(proxy: &Proxy, job: &Value) {
 
 async fn check_hold(proxy: &Proxy, name: &str) {
     let refusal = contended(&mut proxy.client().await, request_for(name)).await;
-    assert!(std_duration(refusal.retry_after) > Duration::from_secs(8 * 3_600), "{refusal:?}");
+    assert!(std_duration(refusal.retry_after) > Duration::from_hours(8), "{refusal:?}");
     assert_contains(&run(proxy, &["list", name]).stdout, &["hold until", "freeze"]);
     assert_eq!(run(proxy, &["unhold", name]).code, 0);
 }

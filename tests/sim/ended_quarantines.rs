@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redlockd_cluster::groups::QuarantineEndError;
 use redlockd_engine::membership::FencingCounterKind;
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_engine::nodes::membership_record::IncarnationId;
 use tokio::task::JoinSet;

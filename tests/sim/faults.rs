@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
@@ -430,7 +430,7 @@ async fn crash(world: &Arc<World>, site: usize, down: Duration, keeps: Surviving
     shared.sleep(down).await;
 
     // Draw the random number first, because doing so locks the shared state.
-    let luck: u64 = shared.with_rng(rand::RngCore::next_u64);
+    let luck: u64 = shared.with_rng(rand::Rng::next_u64);
     let mut state = shared.state();
     let site = &mut state.sites[site];
     site.paused_until = RunTime::ZERO;

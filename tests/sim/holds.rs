@@ -19,7 +19,7 @@ use crate::world::proxy::{CancelSignal, LockRequest};
 use crate::world::{EU, WorldConfig};
 
 pub const TTL_MS: u64 = 1_500;
-pub const HOLD: Duration = Duration::from_secs(23 * 3_600);
+pub const HOLD: Duration = Duration::from_hours(23);
 const PREFIX: &str = "orders/";
 pub const LOCK: &str = "orders/42";
 const BOTH_GROUPS: [usize; 6] = [0, 1, 2, 4, 5, 6];

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lease::revoke::{RevokeMode, RevokeOutcome};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::FencingCounterKind;
@@ -199,7 +199,7 @@ impl Operator {
                 let set_filter = |filter| {
                     shared.state().routes.iter_mut().for_each(|it| it[old[0]].drops = filter)
                 };
-                set_filter(Some(is_lease_traffic as OpFilter).filter(|_| old.len() > 1));
+                set_filter((old.len() > 1).then_some(is_lease_traffic as OpFilter));
                 shared.sleep(shared.span(1_000, 3_000)).await;
                 set_filter(None);
                 self.restart(&old[old.len() - 1..], SurvivingData::Nothing).await;

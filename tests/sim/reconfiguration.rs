@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use redlockd_engine::membership::{FencingCounterKind, StoredSettings};
 use redlockd_redis::node::Operation;
@@ -226,8 +226,7 @@ async fn random_list_changes(stage: ScenarioDriver) {
     for _ in 0..10 {
         let (proxy, count) =
             shared.with_rng(|rng| (*proxies.choose(rng).unwrap(), rng.random_range(1..=5)));
-        let sites: Vec<usize> =
-            shared.with_rng(|rng| FIVE.choose_multiple(rng, count).copied().collect());
+        let sites: Vec<usize> = shared.with_rng(|rng| FIVE.sample(rng, count).copied().collect());
 
         match shared.with_rng(|rng| rng.random_range(0..5)) {
             0 => stage.restart_empty(sites[0]).await,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use rand::distr::Open01;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
 /// The distribution of the intervals between requests in an open-loop test.
@@ -124,7 +124,7 @@ impl ScheduleState {
 }
 
 /// Draws from the exponential distribution with mean 1.
-fn exponential(random: &mut impl Rng) -> f64 {
+fn exponential(random: &mut impl RngExt) -> f64 {
     -random.sample::<f64, _>(Open01).ln()
 }
 

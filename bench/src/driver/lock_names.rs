@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::weighted::WeightedIndex;
 
 /// The maximum number of lock names in a distribution. More names would not change the
@@ -116,7 +116,7 @@ pub enum NameSampler {
 
 impl NameSampler {
     /// Returns the zero-based index of the lock that `client` acquires next.
-    pub fn choose(&self, client: usize, random: &mut impl Rng) -> usize {
+    pub fn choose(&self, client: usize, random: &mut impl RngExt) -> usize {
         match self {
             Self::Plain(NameDistribution::Distinct | NameDistribution::New) => client,
             Self::Plain(NameDistribution::Uniform(count)) => {

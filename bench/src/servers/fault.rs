@@ -48,7 +48,7 @@ impl FromStr for FaultTiming {
             [at, lasts].map(|time| humantime::parse_duration(time).map_err(|_| expected()));
         let when = Self { at: at?, lasts: lasts? };
 
-        let bounds = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
+        let bounds = Duration::from_millis(100)..=Duration::from_hours(24);
         if !bounds.contains(&when.at) || !bounds.contains(&when.lasts) {
             return Err(format!(
                 "invalid fault timing {text:?}: the start and the length must each be between \

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use redlock_client::TRIAL_WAIT;
 use redlock_client::take_over::{self, TakeOver};
 use redlock_proto::acquire_response::Outcome;
@@ -301,7 +301,7 @@ impl SlicedAcquire {
 
 fn request_id() -> Result<[u8; 16], CliError> {
     let mut id = [0; 16];
-    OsRng.try_fill_bytes(&mut id).map_err(|error| {
+    SysRng.try_fill_bytes(&mut id).map_err(|error| {
         CliError::new(ExitCode::SOFTWARE, format!("failed to generate a request ID: {error}"))
     })?;
     Ok(id)

@@ -148,7 +148,7 @@ impl Case {
     pub fn period(&self) -> Option<Duration> {
         match self.lock {
             Lock::MinimumHold => Some(Duration::from_secs(180)),
-            Lock::LongHold => Some(Duration::from_secs(22 * 3_600)),
+            Lock::LongHold => Some(Duration::from_hours(22)),
             Lock::Plain | Lock::Reentered | Lock::Leader => None,
         }
     }

@@ -12,7 +12,7 @@ pub async fn daily_report(client: Client) -> Result<(), Box<dyn Error>> {
     let attempt = async |_: &Lease| {
         let result = client.with_lock(client.lock("report"), work).await?;
         if result.is_ok() {
-            let period = client.lock("report").at_most_every(Duration::from_secs(22 * 3_600));
+            let period = client.lock("report").at_most_every(Duration::from_hours(22));
             client.with_lock(period, async |_| {}).await?;
         }
         Ok(result)

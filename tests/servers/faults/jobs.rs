@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::api::access::permissions::AccessFixture;
 use crate::support::clock::FakeWallClock;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use rand::rngs::StdRng;
+use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redlockd_engine::voting::reply::Reply;
 use redlockd_redis::node::wire::script_args::MAX_BATCH;
 
@@ -25,7 +25,7 @@ const KEYS: [&str; 4] = ["lock:a", "lock:b", "lock:ü", "counter"];
 const STEP_MS: u64 = 2 * SLACK_MS;
 
 #[derive(Clone)]
-struct OpGenerator(StdRng);
+struct OpGenerator(Xoshiro256PlusPlus);
 
 impl OpGenerator {
     fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
@@ -104,14 +104,9 @@ impl OpGenerator {
         match self.0.random_range(0..8) {
             0..3 => acquire_shared(key, value, ttl(ttl_ms), STEP_MS * self.0.random_range(0..3)),
             3 => release_shared(key, value),
-            4 => renew_shared(key, value, Some(ttl(ttl_ms)).filter(|_| self.one_in(2))),
+            4 => renew_shared(key, value, self.one_in(2).then(|| ttl(ttl_ms))),
             5 => repair_shared(key, value, now.plus_millis(ttl_ms)),
-            6 => replace_shared(
-                key,
-                value,
-                &self.value(),
-                Some(ttl(ttl_ms)).filter(|_| self.one_in(2)),
-            ),
+            6 => replace_shared(key, value, &self.value(), self.one_in(2).then(|| ttl(ttl_ms))),
             _ => writer_intent(
                 key,
                 "somebody",
@@ -219,7 +214,7 @@ async fn compare(
     seed: u64,
     seen: &mut ReplyCounts,
 ) {
-    let mut generator = OpGenerator(StdRng::seed_from_u64(seed));
+    let mut generator = OpGenerator(Xoshiro256PlusPlus::seed_from_u64(seed));
     for node in [&mut *simulated, &mut *real] {
         node.control.put("counter", &node.counter_state(0, 200), None);
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_engine::lease::{HoldMode, LockName, Ttl};
 use tokio::sync::oneshot;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
-use rand::RngCore;
+use rand::Rng;
 use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
 

@@ -25,7 +25,7 @@ use clock::{MAX_RATE_PPM, MonotonicClock, ReferenceTime};
 use net::NetworkRoute;
 use proxy::Proxy;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redis_host::RedisHost;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::Ttl;

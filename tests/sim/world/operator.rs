@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use redlockd_cluster::coordinator::lease::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_cluster::groups::prefix_migration::MigrationStartError;
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixMigrationError};

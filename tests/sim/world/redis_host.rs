@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use redlockd_engine::lease::identity::{LeaseForm, LeaseIdentity};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};

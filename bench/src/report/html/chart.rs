@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
@@ -104,7 +104,7 @@ pub struct LineChart<'a> {
 
 impl LineChart<'_> {
     /// Draws the chart with its legend. Omits the points that have no position on the axes.
-    pub fn draw(mut self, caption: &str) -> Result<Markup, Error> {
+    pub fn draw(mut self, caption: &str) -> Result<Html, Error> {
         let ((x_title, x_scale), (y_title, y_scale)) = (self.x, self.y);
         for line in &mut self.lines {
             for (x, y) in &mut line.points {
@@ -174,7 +174,7 @@ impl Bar {
 }
 
 /// Draws bars that start at zero and share one scale.
-pub fn bars(caption: &str, legend: Vec<(&str, RGBColor)>, bars: &[Bar]) -> Result<Markup, Error> {
+pub fn bars(caption: &str, legend: Vec<(&str, RGBColor)>, bars: &[Bar]) -> Result<Html, Error> {
     // The text after the longest bar needs the last quarter.
     let x_range = Scale::FromZero.range(bars.iter().map(|bar| bar.extent() * 1.3));
     let longest_name = bars.iter().map(|bar| bar.name.len() as u32).max().unwrap_or_default();
@@ -212,7 +212,7 @@ fn figure(
     mut legend: Vec<(&str, RGBColor)>,
     height: u32,
     draw: impl FnOnce(&DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), Error>,
-) -> Result<Markup, Error> {
+) -> Result<Html, Error> {
     let mut svg = String::new();
     draw(&SVGBackend::with_string(&mut svg, (WIDTH, height)).into_drawing_area())?;
 
@@ -220,7 +220,7 @@ fn figure(
     Ok(html! {
         figure {
             figcaption { (caption) }
-            div role="img" aria-label=(caption) { (PreEscaped(svg)) }
+            div role="img" aria-label=(caption) { (Html::from_already_escaped(svg)) }
             ul.legend {
                 @for (name, RGBColor(red, green, blue)) in legend {
                     li { span style={ "background: rgb(" (red) "," (green) "," (blue) ")" } {} (name) }

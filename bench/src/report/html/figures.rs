@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use clap::ValueEnum;
-use maud::Markup;
+use maud::Html;
 use plotters::style::RGBColor;
 
 use super::chart::{self, Bar, COLORS, Line, LineChart, Scale};
@@ -30,7 +30,7 @@ const PROCESSES: [(&str, RGBColor); 4] = [
 ];
 
 /// Returns the figures under their headings. A list can be empty.
-pub fn all(results: &BenchResults) -> Result<[(&'static str, Vec<Markup>); 3], Error> {
+pub fn all(results: &BenchResults) -> Result<[(&'static str, Vec<Html>); 3], Error> {
     let mut closed = Vec::new();
     let by_clients = group_by(&results.rows, |row| row.clients);
     if by_clients.len() > 1 {
@@ -78,7 +78,7 @@ fn row_name(row: &ClosedLoopResult) -> String {
     format!("{}{}", row.target, setup(&row.setup))
 }
 
-fn throughput_by_clients(rows: &[ClosedLoopResult]) -> Result<Markup, Error> {
+fn throughput_by_clients(rows: &[ClosedLoopResult]) -> Result<Html, Error> {
     let lines = group_by(rows, row_name).into_iter().map(|mut rows| {
         rows.sort_by_key(|row| row.clients);
         let points = rows.iter().map(|row| (row.clients.into(), row.pairs_per_s)).collect();
@@ -89,7 +89,7 @@ fn throughput_by_clients(rows: &[ClosedLoopResult]) -> Result<Markup, Error> {
 }
 
 /// Compares the throughput, the latency and the CPU time of rows with the same client count.
-fn comparison(rows: &[&ClosedLoopResult]) -> Result<Vec<Markup>, Error> {
+fn comparison(rows: &[&ClosedLoopResult]) -> Result<Vec<Html>, Error> {
     let (mut throughput, mut lines, mut cpu) = (Vec::new(), Vec::new(), Vec::new());
     for row in rows {
         let (name, color) = (row_name(row), color(&row.target));
@@ -134,7 +134,7 @@ fn cpu_bar(row: &ClosedLoopResult) -> Option<Bar> {
 }
 
 /// Plots the throughput and the latency of an open-loop test against the offered rate.
-fn rates(open: &OpenLoopResult) -> Result<[Markup; 2], Error> {
+fn rates(open: &OpenLoopResult) -> Result<[Html; 2], Error> {
     let line = |name: &str, color, value: fn(&RateStepResult) -> f64| {
         let points = open.steps.iter().map(|step| (step.offered_per_s, value(step))).collect();
         Line { name: name.to_owned(), color, points }
@@ -162,7 +162,7 @@ fn rates(open: &OpenLoopResult) -> Result<[Markup; 2], Error> {
 type SampleValue = fn(&TimelineSample) -> Option<f64>;
 
 /// Plots timelines that share a title.
-fn timelines(group: &[&Timeline], bands: &[Range<f64>]) -> Result<Vec<Markup>, Error> {
+fn timelines(group: &[&Timeline], bands: &[Range<f64>]) -> Result<Vec<Html>, Error> {
     let plots: [(&str, &str, SampleValue); 3] = [
         ("Throughput", "cycles/s", |sample| Some(sample.pairs_per_s)),
         ("Cycle p99", "ms", |sample| sample.p99_ms),

@@ -2,7 +2,7 @@
 //!
 //! [`figures`] selects the data for the charts, and [`chart`] draws them.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::labels::{counted, number};
 use super::sections::{self, Section};
@@ -25,7 +25,7 @@ pub fn page(results: &BenchResults) -> Result<String, Error> {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "redlockd benchmark report, " (run.started) }
-                style { (PreEscaped(include_str!("style.css"))) }
+                style { (Html::from_already_escaped_const(include_str!("style.css"))) }
             }
             body {
                 h1 { "redlockd benchmark report" }
@@ -50,7 +50,7 @@ pub fn page(results: &BenchResults) -> Result<String, Error> {
     Ok(page.into_string())
 }
 
-fn table(section: &Section) -> Markup {
+fn table(section: &Section) -> Html {
     html! {
         h2 { (section.title) }
         @if !section.rows.is_empty() {
@@ -67,7 +67,7 @@ fn table(section: &Section) -> Markup {
     }
 }
 
-fn method(run: &RunInfo) -> Markup {
+fn method(run: &RunInfo) -> Html {
     let RunInfo { machine, load, .. } = run;
     let versions = run.versions.iter().map(|it| format!("{} {}", it.name, it.version));
     html! {

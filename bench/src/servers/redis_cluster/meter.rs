@@ -243,8 +243,8 @@ mod tests {
     /// listed. A member has an address, a run ID (empty if it is down) and a command count.
     fn sample(meter: &mut ShardMeter, at_s: f64, members: &[(&str, &str, u64)]) {
         let primary = members[0].0.to_owned();
-        meter
-            .update_layout(vec![Shard { primary, replicas: vec![], slots: vec![0..=9] }], &[5, 50]);
+        let slots = vec![0..=4, 5..=9];
+        meter.update_layout(vec![Shard { primary, replicas: vec![], slots }], &[5, 50]);
         for (place, &(address, run_id, commands)) in members.iter().enumerate() {
             let (run_id, cpu_s) = (run_id.to_owned(), commands as f64);
             let usage = ServerUsage { run_id, is_primary: place == 0, commands, cpu_s };

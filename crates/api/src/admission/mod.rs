@@ -177,7 +177,7 @@ impl CallerResourceUsage {
         let Some(rate) = limits.rate else { return Ok(()) };
 
         let used = &self.state.in_use[LimitedResource::Calls as usize];
-        let update = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
+        let update = used.try_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
             rate_limit::take(rate, used as u64, now).map(|next| next as usize)
         });
         match update {

@@ -13,7 +13,7 @@ use crate::outcome::{AcquireError, Contended, LockId, LossReason, Lost, Released
 use crate::{Token, clock};
 
 /// The validity of a lease that never needs a renewal.
-const UNLIMITED: Duration = Duration::from_secs(10 * 365 * 86_400);
+const UNLIMITED: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// The identity of a request and its lease: the client's number and the ID that the client chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

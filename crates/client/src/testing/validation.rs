@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::command::AcquireOptions;
 
 const DEFAULT_MAX_TTL: Duration = Duration::from_secs(300);
-const MAX_HOLD: Duration = Duration::from_secs(35 * 86_400);
+const MAX_HOLD: Duration = Duration::from_hours(35 * 24);
 
 /// Returns whether `name` is a path, such as `//a/b`.
 pub(super) fn is_path(name: &str) -> bool {

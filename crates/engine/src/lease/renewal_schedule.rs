@@ -541,7 +541,7 @@ mod tests {
     /// loss times follow the shorter validity.
     #[test]
     fn a_lease_is_renewed_early_after_a_long_wait() {
-        let waited = Duration::from_secs(40 * 60);
+        let waited = Duration::from_mins(40);
         let mut lease =
             RenewalSchedule::new(ttl(10_000), ms(1_000), waited, None, DriftFactor::DEFAULT);
         // 10,000 - (ceil(2,410,000 * 0.002) + 10)
@@ -694,7 +694,7 @@ mod tests {
         }
         assert!(
             CompactInstant::at(Duration::MAX).since_beginning()
-                > Duration::from_secs(584 * 365 * 86_400)
+                > Duration::from_hours(584 * 365 * 24)
         );
         assert_eq!((size_of::<Option<CompactInstant>>(), size_of::<RenewalSchedule>()), (8, 40));
     }

@@ -41,7 +41,7 @@ const LONG_SECONDS: [f64; 12] =
 ///
 /// The grant time comes from the client's lock ID and cannot be verified. An edited ID or an unset
 /// clock would otherwise add decades to the histogram's sum.
-const MAX_RECORDED_HOLD: Duration = Duration::from_secs(30 * 24 * 3_600);
+const MAX_RECORDED_HOLD: Duration = Duration::from_hours(30 * 24);
 const RATIO: [f64; 9] = [0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.98, 0.99, 1.0];
 const SIZES: [f64; 10] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0];
 
@@ -654,8 +654,8 @@ mod tests {
     fn implausible_hold_times_are_ignored() {
         let registry = Registry::new().unwrap();
         let metrics = registry.metrics(&[], None);
-        metrics.released(Duration::from_secs(23 * 3_600));
-        metrics.released(Duration::from_secs(50 * 365 * 24 * 3_600));
+        metrics.released(Duration::from_hours(23));
+        metrics.released(Duration::from_hours(50 * 365 * 24));
         assert!(registry.render().contains("redlock_hold_duration_seconds_sum 82800\n"));
     }
 

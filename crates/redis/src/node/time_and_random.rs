@@ -7,7 +7,7 @@
 use std::time::SystemTime;
 
 use futures::future::BoxFuture;
-use rand::RngCore;
+use rand::Rng;
 #[cfg(not(test))]
 use redlock_types::clock;
 use tokio::time::Instant;

@@ -8,7 +8,7 @@ use der::{Decode, Reader, SliceReader, Tag, Tagged};
 use rustls::pki_types::CertificateDer;
 
 /// The longest time before a certificate's expiry at which a warning is due.
-const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
+const MAX_WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
 
 /// The times between which a certificate is valid, as Unix timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -219,7 +219,7 @@ mod tests {
     use prost::Message;
     use prost_reflect::Value as Field;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::proto;

@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn grpc_timeouts_are_parsed_per_the_specification() {
         assert_eq!(grpc_timeout("100m"), Some(Duration::from_millis(100)));
-        assert_eq!(grpc_timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
+        assert_eq!(grpc_timeout("99999999H"), Some(Duration::from_hours(99_999_999)));
         assert_eq!(grpc_timeout("5u"), Some(Duration::from_micros(5)));
         for bad in ["", "m", "123456789m", "-1S", "1x", "1é"] {
             assert_eq!(grpc_timeout(bad), None, "{bad}");

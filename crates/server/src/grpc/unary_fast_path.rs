@@ -37,6 +37,7 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// If the fast path cannot handle the request, returns it unprocessed as `Err`, for tonic to
 /// handle.
+#[expect(clippy::result_large_err, reason = "`Err` is the request, which tonic needs unboxed")]
 pub async fn call<B, M, R, F>(
     request: Request<B>,
     serve: impl FnOnce(tonic::Request<M>) -> F,
@@ -340,6 +341,7 @@ mod tests {
 
     /// Calls a handler that doubles a number. Returns its response, or the request if the fast path
     /// declines it.
+    #[expect(clippy::result_large_err, reason = "returns the result of `call`")]
     async fn double(
         frames: Vec<Result<Frame<Bytes>, Status>>,
     ) -> Result<Response<ResponseBody>, Request<Body>> {

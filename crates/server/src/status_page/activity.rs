@@ -1,13 +1,13 @@
 //! Renders the most contended locks and the busiest callers at this proxy.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use redlockd_format::counts::number;
 
 use super::components::{MAX_TABLE_ROWS, lock, untrusted_text};
 use crate::proto::RecentActivity;
 
 /// Renders both rankings. `is_restricted` means that the visitor may not see every lock.
-pub(super) fn render(activity: &RecentActivity, is_restricted: bool) -> Markup {
+pub(super) fn render(activity: &RecentActivity, is_restricted: bool) -> Html {
     html! {
         section {
             h2 #contended { "Most refused locks" }

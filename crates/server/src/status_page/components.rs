@@ -1,6 +1,6 @@
 //! HTML components shared by the status pages: links, notices and the table of held locks.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use redlock_types::owner::{is_drop_in, owner_without_pid};
 use redlock_types::text;
 use redlockd_api::api::error::ApiError;
@@ -27,12 +27,12 @@ pub(super) fn address(page: &str, fields: &[(&str, &str)]) -> String {
 /// Renders client-supplied text, with invisible characters made visible.
 ///
 /// A `bdi` element keeps the text from changing the direction of the surrounding text.
-pub(super) fn untrusted_text(text: &str) -> Markup {
+pub(super) fn untrusted_text(text: &str) -> Html {
     html! { bdi { (text::visible(text)) } }
 }
 
 /// Renders text whose parts between backticks become `code` elements.
-pub(super) fn text_with_code(text: &str) -> Markup {
+pub(super) fn text_with_code(text: &str) -> Html {
     html! {
         @for (number, part) in text.split('`').enumerate() {
             @if number % 2 == 1 { code { (part) } } @else { (part) }
@@ -41,12 +41,12 @@ pub(super) fn text_with_code(text: &str) -> Markup {
 }
 
 /// Renders a lock name as a link to the lock's page.
-pub(super) fn lock(name: &str) -> Markup {
+pub(super) fn lock(name: &str) -> Html {
     html! { a href=(address("./lock", &[("name", name)])) { (untrusted_text(&text::name(name))) } }
 }
 
 /// Renders an owner label as a link to the list of that owner's locks.
-pub(super) fn owner(label: &str) -> Markup {
+pub(super) fn owner(label: &str) -> Html {
     // A drop-in has another label for each of its locks.
     let filter = if is_drop_in(label) { owner_without_pid(label) } else { label };
     html! {
@@ -59,7 +59,7 @@ pub(super) fn owner(label: &str) -> Markup {
 }
 
 /// Renders `: REASON`, or nothing for an empty reason.
-pub(super) fn reason(reason: &str) -> Markup {
+pub(super) fn reason(reason: &str) -> Html {
     html! { @if !reason.is_empty() { ": " (untrusted_text(reason)) } }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn capitalized(text: &str) -> String {
 }
 
 /// Renders a page's headline in a box whose colour shows `level`.
-pub(super) fn verdict(level: HealthLevel, content: Markup) -> Markup {
+pub(super) fn verdict(level: HealthLevel, content: Html) -> Html {
     let class = match level {
         HealthLevel::Good => "verdict good",
         HealthLevel::Fair => "verdict fair",
@@ -80,7 +80,7 @@ pub(super) fn verdict(level: HealthLevel, content: Markup) -> Markup {
 }
 
 /// Renders an error, with a list item for each node's diagnostic.
-pub(super) fn error(failure: &ApiError) -> Markup {
+pub(super) fn error(failure: &ApiError) -> Html {
     let text = failure.text();
     let mut lines = text.lines();
     let headline = capitalized(lines.next().unwrap_or_default().trim_end_matches('.'));
@@ -92,12 +92,12 @@ pub(super) fn error(failure: &ApiError) -> Markup {
 }
 
 /// Renders the notice that replaces the data of a failed lookup. `subject` names that data.
-pub(super) fn failed_lookup(subject: &str, failure: &ApiError) -> Markup {
+pub(super) fn failed_lookup(subject: &str, failure: &ApiError) -> Html {
     html! { p.bad-text { "Cannot look up " (subject) ": " (failure.message) } }
 }
 
 /// Renders a table of held locks with their holders, ages and remaining times.
-pub(super) fn held_locks<'a>(locks: impl IntoIterator<Item = &'a HeldLock>) -> Markup {
+pub(super) fn held_locks<'a>(locks: impl IntoIterator<Item = &'a HeldLock>) -> Html {
     html! {
         table {
             thead { tr { th { "Lock" } th.number { "Held for" } th.number { "Time left" } } }
@@ -106,7 +106,7 @@ pub(super) fn held_locks<'a>(locks: impl IntoIterator<Item = &'a HeldLock>) -> M
     }
 }
 
-fn held_lock_row(held: &HeldLock) -> Markup {
+fn held_lock_row(held: &HeldLock) -> Html {
     // A marker outlasts the next period, so its expiry would suggest that it blocks that period.
     let is_marker =
         split_marker_name(&held.name).is_some() && RunResult::parse(&held.reason).is_some();

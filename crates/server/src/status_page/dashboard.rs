@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures::future::OptionFuture;
-use maud::{Markup, html};
+use maud::{Html, html};
 use redlock_types::text::format_latency;
 use redlockd_format::counts::number;
 use redlockd_format::duration::{format_proto_duration, format_proto_offset, from_proto};
@@ -59,7 +59,7 @@ pub(super) async fn page(request: PageRequest) -> Response {
     };
     let long_waits = match &dashboard.waits {
         Ok(waits) => wait_queues::long_waits(&request, waits).await,
-        Err(_) => Markup::default(),
+        Err(_) => Html::default(),
     };
     request.respond(layout, Ok(dashboard.render(long_waits)))
 }
@@ -90,7 +90,7 @@ impl Dashboard {
         body
     }
 
-    fn render(&self, long_waits: Markup) -> Markup {
+    fn render(&self, long_waits: Html) -> Html {
         let Self { health, overview, waits, nodes } = self;
         let deadlocks = waits.as_ref().map_or(&[][..], |waits| &waits.deadlocks);
         let nodes = nodes.as_ref().map(node_table).unwrap_or_default();
@@ -114,7 +114,7 @@ impl Dashboard {
     }
 }
 
-fn health_summary(health: &HealthSummary) -> Markup {
+fn health_summary(health: &HealthSummary) -> Html {
     html! {
         h1 { (health.headline) }
         @if !health.problems.is_empty() {
@@ -126,7 +126,7 @@ fn health_summary(health: &HealthSummary) -> Markup {
     }
 }
 
-fn current_problems(deadlocks: &[Deadlock], at_risk: &[LeaseAtRisk]) -> Markup {
+fn current_problems(deadlocks: &[Deadlock], at_risk: &[LeaseAtRisk]) -> Html {
     html! {
         @if !at_risk.is_empty() || !deadlocks.is_empty() { h2 { "Current problems" } }
         @for deadlock in deadlocks { (wait_queues::deadlock(deadlock)) }
@@ -148,7 +148,7 @@ fn current_problems(deadlocks: &[Deadlock], at_risk: &[LeaseAtRisk]) -> Markup {
     }
 }
 
-fn locks(overview: &OverviewResponse, waits: &Lookup<ListWaitsResponse>) -> Markup {
+fn locks(overview: &OverviewResponse, waits: &Lookup<ListWaitsResponse>) -> Html {
     let mut tables = LockTables::new(overview);
     let summary = tables.count_summary(overview);
     for table in [&mut tables.leases, &mut tables.holds] {
@@ -170,7 +170,7 @@ fn locks(overview: &OverviewResponse, waits: &Lookup<ListWaitsResponse>) -> Mark
     }
 }
 
-fn owners(shares: &[OwnerShare]) -> Markup {
+fn owners(shares: &[OwnerShare]) -> Html {
     html! {
         @if !shares.is_empty() {
             h2 { "Locks by owner" }
@@ -188,7 +188,7 @@ fn owners(shares: &[OwnerShare]) -> Markup {
     }
 }
 
-fn node_table(nodes: &Lookup<ListNodesResponse>) -> Markup {
+fn node_table(nodes: &Lookup<ListNodesResponse>) -> Html {
     html! {
         h2 #nodes { "Nodes" }
         @match nodes {
@@ -208,7 +208,7 @@ fn node_table(nodes: &Lookup<ListNodesResponse>) -> Markup {
     }
 }
 
-fn cluster_settings(nodes: &ListNodesResponse) -> Markup {
+fn cluster_settings(nodes: &ListNodesResponse) -> Html {
     html! {
         @if let Some(warning) = settings::rejected_config(nodes) {
             p.fair-text { (text_with_code(&warning)) }
@@ -224,7 +224,7 @@ fn cluster_settings(nodes: &ListNodesResponse) -> Markup {
     }
 }
 
-fn node_row(node: &NodeStatus) -> Markup {
+fn node_row(node: &NodeStatus) -> Html {
     let class = match node.state() {
         _ if node.standby => "soft",
         NodeState::Up => "good-text",
@@ -264,7 +264,7 @@ mod tests {
     fn page(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
         let waits = Ok(ListWaitsResponse::default());
         let dashboard = Dashboard::new(overview.clone(), waits, nodes.cloned().map(Ok));
-        dashboard.render(Markup::default()).into_string()
+        dashboard.render(Html::default()).into_string()
     }
 
     fn healthy() -> OverviewResponse {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::history::{EventText, describe_event};
 
@@ -14,7 +14,7 @@ use crate::proto::{HistoryEvent, HistoryEventKind, HistoryResponse};
 const MIN_HOLD_SAMPLES: usize = 3;
 
 /// Renders the "Recent events" section of a lock's status page, with the newest event first.
-pub(super) fn render(history: &Lookup<HistoryResponse>) -> Markup {
+pub(super) fn render(history: &Lookup<HistoryResponse>) -> Html {
     html! {
         h2 { "Recent events" }
         @match history {
@@ -36,7 +36,7 @@ pub(super) fn render(history: &Lookup<HistoryResponse>) -> Markup {
     }
 }
 
-fn row(event: &HistoryEvent, proxy: &str) -> Markup {
+fn row(event: &HistoryEvent, proxy: &str) -> Html {
     let EventText { kind, before_owner, after_owner, detail } = describe_event(event, proxy);
     html! {
         tr {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use redlockd_api::access::ANYBODY;
 use redlockd_format::health::{HealthLevel, cluster_label};
 use redlockd_format::holder::end_time;
@@ -60,12 +60,12 @@ pub(super) struct PageLayout<'a> {
     /// URL of the JSON version of the page, or empty if there is none.
     pub json: String,
     /// The content above the data, such as a form. A refresh does not replace it.
-    pub controls: Markup,
+    pub controls: Html,
 }
 
 impl PageLayout<'_> {
     /// Renders a complete HTML document around `data`.
-    pub(super) fn render(&self, data: Markup) -> String {
+    pub(super) fn render(&self, data: Html) -> String {
         let proxy = self.source.map_or("", |source| &source.proxy);
         let page = html! {
             (DOCTYPE)
@@ -75,9 +75,9 @@ impl PageLayout<'_> {
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) " · redlockd " (proxy) }
                     link #icon rel="icon" href=(self.favicon_url());
-                    style { (PreEscaped(STYLE)) }
+                    style { (Html::from_already_escaped_const(STYLE)) }
                     @if self.is_live {
-                        script { (PreEscaped(REFRESH_SCRIPT)) }
+                        script { (Html::from_already_escaped_const(REFRESH_SCRIPT)) }
                         // A reload discards typed text, so it happens less often.
                         noscript { meta http-equiv="refresh" content="15"; }
                     }
@@ -105,7 +105,7 @@ impl PageLayout<'_> {
         )
     }
 
-    fn header(&self) -> Markup {
+    fn header(&self) -> Html {
         let link = |label: &str, url: &str| {
             let current = (label == self.section).then_some("page");
             html! { a href=(url) aria-current=[current] { (label) } }
@@ -171,9 +171,9 @@ mod tests {
             is_live: true,
             name: "\"><script>",
             json: "./lock.json?name=\"><script>".to_owned(),
-            controls: Markup::default(),
+            controls: Html::default(),
         };
-        let page = layout.render(Markup::default());
+        let page = layout.render(Html::default());
         assert_eq!(page.matches("<script>").count(), 1, "{page}");
         assert!(!page.contains("<b>") && !page.contains(" style="), "{page}");
     }

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures::future::{OptionFuture, try_join_all};
-use maud::{Markup, html};
+use maud::{Html, html};
 use redlock_types::text;
 use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::keyspace::multi_key::ancestor_names;
@@ -65,7 +65,7 @@ async fn json_page(request: &PageRequest, name: &str) -> Lookup<Response> {
     Ok(response::json(StatusCode::OK, &body))
 }
 
-async fn render(request: &PageRequest, name: &str) -> Lookup<Markup> {
+async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
     let state = request.lock(name).await?;
     let mut lock = LockDescription::new(name, &state);
 
@@ -157,7 +157,7 @@ fn sign(lock: &LockDescription<'_>) -> (&'static str, &'static str) {
     }
 }
 
-fn summary(lock: &LockDescription<'_>) -> Markup {
+fn summary(lock: &LockDescription<'_>) -> Html {
     let leases = lock.leases.len() as u64;
     html! {
         @if let Some(subtree) = &lock.subtree {
@@ -181,7 +181,7 @@ fn summary(lock: &LockDescription<'_>) -> Markup {
 }
 
 /// Explains the marker of a job's period. Returns `None` for any other lock.
-fn finished_period(name: &str, state: &GetResponse) -> Option<Markup> {
+fn finished_period(name: &str, state: &GetResponse) -> Option<Html> {
     let (job, period) = split_marker_name(name)?;
     let marker = Marker::from_response(state).filter(|it| counts_as_released(&it.holder))?;
     Some(html! {
@@ -194,7 +194,7 @@ fn finished_period(name: &str, state: &GetResponse) -> Option<Markup> {
 }
 
 /// Renders one lease, with the way to end it.
-fn holder(request: &PageRequest, lock: &LockDescription<'_>, lease: &Lease<'_>) -> Markup {
+fn holder(request: &PageRequest, lock: &LockDescription<'_>, lease: &Lease<'_>) -> Html {
     let is_blocker = lock.subtree.as_ref().is_some_and(|subtree| subtree.name == lease.name);
     html! {
         section.lease {
@@ -222,7 +222,7 @@ fn holder(request: &PageRequest, lock: &LockDescription<'_>, lease: &Lease<'_>) 
 
 /// Renders the finished periods of the job `lock` and, if the lock is free, the other locks whose
 /// names start with its name.
-async fn related_locks(request: &PageRequest, lock: &LockDescription<'_>) -> Lookup<Markup> {
+async fn related_locks(request: &PageRequest, lock: &LockDescription<'_>) -> Lookup<Html> {
     let name = lock.name;
     let mut overview = request.overview(name).await?;
     let periods = periods(request, name, &overview).await?;
@@ -295,7 +295,7 @@ async fn periods(
     Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
 }
 
-fn votes(votes: &[NodeVote]) -> Markup {
+fn votes(votes: &[NodeVote]) -> Html {
     html! {
         table {
             thead { tr { th { "Node" } th { "State" } th.number { "Time left" } } }

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use redlock_types::owner::owner_without_pid;
 use redlock_types::text;
 use redlockd_api::api::page_token;
@@ -130,7 +130,7 @@ async fn fetch(
     Ok((overview, page.next_page_token))
 }
 
-fn controls(Filter { prefix, owner, host }: Filter<'_>) -> Markup {
+fn controls(Filter { prefix, owner, host }: Filter<'_>) -> Html {
     let trimmed = [prefix, owner, host].map(text::without_margin);
     let is_by_owner = prefix.is_empty() && !owner.is_empty();
     let held_by = if is_by_owner { "Held by " } else { " held by " };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use maud::Markup;
+use maud::Html;
 use redlockd_api::access::authorization::Credentials;
 use redlockd_api::api::error::{ApiError, ErrorCode};
 use redlockd_api::api::{Api, RequestContext};
@@ -59,12 +59,12 @@ impl PageRequest {
             is_live: !self.is_post,
             name: "",
             json: String::new(),
-            controls: Markup::default(),
+            controls: Html::default(),
         }
     }
 
     /// Returns the page with `data`, or its error page.
-    pub(super) fn respond(&self, layout: PageLayout<'_>, data: Lookup<Markup>) -> Response {
+    pub(super) fn respond(&self, layout: PageLayout<'_>, data: Lookup<Html>) -> Response {
         let failure = match data {
             Ok(data) => return response::html(StatusCode::OK, layout.render(data)),
             Err(failure) if self.wants_json => return response::failure(&failure),

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use maud::{Markup, html};
+use maud::{Html, html};
 use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 use redlockd_api::api::error::{ApiError, ErrorCode};
@@ -38,15 +38,11 @@ pub(super) type Revocation = Shared<BoxFuture<'static, Lookup<RevokeResponse>>>;
 
 /// Renders the button that ends `lease`, or the command to copy, or nothing if the visitor has no
 /// permission.
-pub(super) fn offer(
-    request: &PageRequest,
-    lock: &LockDescription<'_>,
-    lease: &Lease<'_>,
-) -> Markup {
+pub(super) fn offer(request: &PageRequest, lock: &LockDescription<'_>, lease: &Lease<'_>) -> Html {
     let Lease { name, holder, .. } = lease;
     let has_form = request.revoker_identity(name).is_some();
     if !has_form && !request.caller.identity.is_empty() {
-        return Markup::default();
+        return Html::default();
     }
 
     html! {
@@ -68,7 +64,7 @@ pub(super) fn offer(
 }
 
 /// Renders the command that ends the hold of `lease`, if stopping its renewals would not.
-fn end_hold(Lease { name, holder, hold_left }: &Lease<'_>) -> Option<Markup> {
+fn end_hold(Lease { name, holder, hold_left }: &Lease<'_>) -> Option<Html> {
     if counts_as_released(holder) {
         let effect = match split_marker_name(name) {
             Some(_) => "Ending the hold repeats the job: its next attempt in this period runs it.",
@@ -89,12 +85,12 @@ fn end_hold(Lease { name, holder, hold_left }: &Lease<'_>) -> Option<Markup> {
 }
 
 /// Renders a `redlockd` command for the lock `name`, quoted for a shell.
-fn command(words: &str, name: &str) -> Markup {
+fn command(words: &str, name: &str) -> Html {
     html! { code.copy { "redlockd " (words) " --reason 'why' -- " (text::shell_quote(name)) } }
 }
 
 /// Explains how a revocation of `lease` affects its holder and the waiters.
-fn consequences(lock: &LockDescription<'_>, lease: &Lease<'_>) -> Markup {
+fn consequences(lock: &LockDescription<'_>, lease: &Lease<'_>) -> Html {
     let is_only_holder = lock.occupancy == Occupancy::Exclusive;
     html! {
         p {
@@ -202,10 +198,7 @@ fn lease_has_ended() -> ApiError {
 }
 
 /// Renders the form for the requested lease. Calls `issue_token` only if that lease holds the lock.
-async fn confirmation(
-    request: &PageRequest,
-    issue_token: impl FnOnce() -> String,
-) -> Lookup<Markup> {
+async fn confirmation(request: &PageRequest, issue_token: impl FnOnce() -> String) -> Lookup<Html> {
     let (name, id) = (request.field("name"), request.field("lease"));
     if id.is_empty() {
         let message = "no lease was chosen; use the button beside a holder on the lock's page";
@@ -253,7 +246,7 @@ async fn confirmation(
 /// Renders a warning if the lease of `holder` also holds other names than `name`.
 ///
 /// Only the holder's lock ID lists them, and each has a lease ID of its own.
-async fn other_names(request: &PageRequest, name: &str, holder: &Holder) -> Lookup<Markup> {
+async fn other_names(request: &PageRequest, name: &str, holder: &Holder) -> Lookup<Html> {
     let list = ListRequest { owner: holder.owner.clone(), page_size: u32::MAX, ..<_>::default() };
     let page = request.api.list(list, request.context()).await?;
     let own = page.locks.iter().find(|lock| lock.lease == holder.lease && lock.held_for.is_some());
@@ -291,7 +284,7 @@ fn is_same_grant(own: &HeldLock, other: &HeldLock) -> bool {
 }
 
 /// Renders the result of a revocation. It has no button, which could belong to the next holder.
-fn revoked(name: &str, Ending { owner: label, lease, free_in }: &Ending) -> Markup {
+fn revoked(name: &str, Ending { owner: label, lease, free_in }: &Ending) -> Html {
     html! {
         h1 { "Revoked the lease of " (owner(label)) " on " (untrusted_text(&text::name(name))) }
         p {
@@ -302,6 +295,6 @@ fn revoked(name: &str, Ending { owner: label, lease, free_in }: &Ending) -> Mark
     }
 }
 
-fn back_link(name: &str) -> Markup {
+fn back_link(name: &str) -> Html {
     html! { a href=(address("./lock", &[("name", name)])) { "Back to the lock" } }
 }

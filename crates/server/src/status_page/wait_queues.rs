@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use redlockd_format::counts::count;
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
 use redlockd_format::holder::{contested_subtree, held_for, other_holders};
@@ -54,10 +54,7 @@ fn waited(queue: &WaitingLine) -> Duration {
 
 /// Replaces this proxy's waiter counts in `locks` with the totals of all proxies. Returns a notice
 /// if their lookup has failed.
-pub(super) fn add_total_waiters(
-    locks: &mut [HeldLock],
-    waits: &Lookup<ListWaitsResponse>,
-) -> Markup {
+pub(super) fn add_total_waiters(locks: &mut [HeldLock], waits: &Lookup<ListWaitsResponse>) -> Html {
     let waits = match waits {
         Ok(waits) => waits,
         Err(failure) => return failed_lookup("the waiters at other proxies", failure),
@@ -67,11 +64,11 @@ pub(super) fn add_total_waiters(
             lock.waiters = queue.waiters;
         }
     }
-    Markup::default()
+    Html::default()
 }
 
 /// Renders a deadlock as a list of what each client holds and waits for.
-pub(super) fn deadlock(deadlock: &Deadlock) -> Markup {
+pub(super) fn deadlock(deadlock: &Deadlock) -> Html {
     html! {
         p {
             "Deadlock: these clients are waiting for each other. None can continue until one of "
@@ -93,7 +90,7 @@ pub(super) fn deadlock(deadlock: &Deadlock) -> Markup {
 }
 
 /// Looks up the locks with the longest waits, and renders those that need attention.
-pub(super) async fn long_waits(request: &PageRequest, waits: &ListWaitsResponse) -> Markup {
+pub(super) async fn long_waits(request: &PageRequest, waits: &ListWaitsResponse) -> Html {
     let mut queues =
         Vec::from_iter(waits.lines.iter().filter(|it| waited(it) >= MIN_REPORTED_WAIT));
     queues.sort_by_key(|queue| std::cmp::Reverse(waited(queue)));
@@ -121,7 +118,7 @@ pub(super) async fn long_waits(request: &PageRequest, waits: &ListWaitsResponse)
     }
 }
 
-fn slow_queue_row(SlowQueue { queue, state, typical_hold }: &SlowQueue<'_>) -> Markup {
+fn slow_queue_row(SlowQueue { queue, state, typical_hold }: &SlowQueue<'_>) -> Html {
     let description = state.as_ref().map(|state| LockDescription::new(&queue.name, state));
     let leases = description.iter().flat_map(|it| it.leases.iter().chain(&it.subtree));
     let holders = leases.clone().count();
@@ -153,7 +150,7 @@ fn slow_queue_row(SlowQueue { queue, state, typical_hold }: &SlowQueue<'_>) -> M
 }
 
 /// Renders the table of the longest wait queues.
-pub(super) fn queue_table(waits: &Lookup<ListWaitsResponse>) -> Markup {
+pub(super) fn queue_table(waits: &Lookup<ListWaitsResponse>) -> Html {
     html! {
         h2 #waits { "Longest wait queues" }
         @match waits {
@@ -187,7 +184,7 @@ pub(super) fn queue_table(waits: &Lookup<ListWaitsResponse>) -> Markup {
 }
 
 /// Renders the waiters of one lock in queue order. `waiters` is their number at all proxies.
-pub(super) fn waiter_table(queue: &[Waiter], waiters: usize) -> Markup {
+pub(super) fn waiter_table(queue: &[Waiter], waiters: usize) -> Html {
     html! {
         @if waiters > 0 {
             h2 { "Wait queue" }

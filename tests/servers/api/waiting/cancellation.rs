@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use redlockd::proto::AcquireRequest;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use tokio::time::timeout;

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 
-use nix::fcntl::{Flock, FlockArg};
 use redlockd::proto::AcquireRequest;
 use toml::{Table, Value};
 
@@ -68,7 +67,7 @@ async fn run_table(tool: &str, prefix: impl Fn(&str) -> String) {
 async fn under_flock() {
     let locks = tempfile::tempdir().unwrap();
     let busy = File::create(locks.path().join("busy")).unwrap();
-    let _held = Flock::lock(busy, FlockArg::LockExclusive).unwrap();
+    busy.lock().unwrap();
 
     run_table("flock", |name| format!("flock {}", locks.path().join(name).display())).await;
 }

@@ -53,9 +53,8 @@ async fn a_hold_of_23_hours_survives_maintenance() {
         redlockd().env("REDLOCKD_SERVER", proxy.url()).args(job).output().unwrap().into();
     assert_eq!(output.code, 0, "{}", output.stderr);
 
-    for index in 0..3 {
-        groups.default.nodes[index].restart_empty();
-        let node = &groups.default.nodes[index];
+    for node in &mut groups.default.nodes[..3] {
+        node.restart_empty();
         until("the node to store the hold", || async {
             node.pttl("eu/report").filter(|ms| *ms > 0)
         })

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use rand::Rng;
+use rand::RngExt;
 use redlockd_engine::fencing::BLOCK_SIZE;
 use tokio::task::JoinSet;
 use tokio::time::sleep;

@@ -1,6 +1,6 @@
 //! Tests nodes that lose their script cache, their connection or all their data.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::*;
 use crate::support::background_load::BackgroundLoad;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use proto::TokenRequirement;
 use proto::granted::Fencing;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use tokio::time::timeout;

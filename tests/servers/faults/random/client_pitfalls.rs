@@ -122,9 +122,8 @@ async fn a_paused_node_is_marked_down_under_load_and_returns_without_stale_keys(
     let proxy = cluster.proxy().flags(&["--nodes-timeout", "100ms"]).start().await;
     let load = start_load(&proxy, 8).await;
 
-    for round in 0..2 {
+    for (round, node) in cluster.nodes[..2].iter().enumerate() {
         load.wait_for_more_grants(50).await;
-        let node = &cluster.nodes[round];
         let label = node.address();
         let errors = async |kind: &str| {
             proxy

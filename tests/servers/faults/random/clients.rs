@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redlockd::proto;
 use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::renew_response::Outcome as Renewed;

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::{ListNodesRequest, MoveNamesRequest, Route};
 use tokio::time::{sleep, timeout};

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 
@@ -315,11 +315,8 @@ fn partition_around_data_loss(
 
     let group = GROUPS.iter().find(|group| group.contains(&emptied))?;
     let minority = group.len() - majority(group);
-    let targets = group
-        .clone()
-        .map(Target::Node)
-        .filter(|node| !is_busy(node))
-        .choose_multiple(rng, minority);
+    let targets =
+        group.clone().map(Target::Node).filter(|node| !is_busy(node)).sample(rng, minority);
 
     let only_proxy = Some(rng.random_range(0..PROXIES));
     (targets.len() == minority).then(|| PlannedFault {
@@ -414,7 +411,7 @@ fn targets(rng: &mut StdRng, scope: FaultScope, active: &[&PlannedFault]) -> Opt
         FaultScope::Proxy if free_proxies.len() > 1 => (1, free_proxies),
         _ => return None,
     };
-    let chosen = free.into_iter().choose_multiple(rng, count);
+    let chosen = free.into_iter().sample(rng, count);
     (chosen.len() == count).then_some(chosen)
 }
 

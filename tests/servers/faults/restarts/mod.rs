@@ -16,7 +16,7 @@ use crate::support::recorder::Recorder;
 use crate::support::{Deployment, Redis, millis, std_duration, token, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redlockd::proto;
 use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::lock_service_client::LockServiceClient;

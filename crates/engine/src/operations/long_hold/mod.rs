@@ -33,10 +33,10 @@ pub use replication_write::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
 pub use requester_metadata::HoldRequestMetadata;
 
 /// The default of `limits.max_hold`, which covers a monthly job.
-pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(35 * 86_400);
+pub const DEFAULT_MAX_HOLD: Duration = Duration::from_hours(35 * 24);
 
 /// The upper limit for `limits.max_hold`.
-pub const MAX_HOLD_LIMIT: Duration = Duration::from_secs(400 * 86_400);
+pub const MAX_HOLD_LIMIT: Duration = Duration::from_hours(400 * 24);
 
 /// The TTL of a long hold's metadata while its lease is active.
 ///

@@ -171,7 +171,7 @@ mod tests {
         for (node, letter) in nodes.chars().enumerate() {
             let value =
                 if letter == 'g' { format!("blocked:{:032x}", 7) } else { letter.to_string() };
-            let value = Some(value.as_bytes().into()).filter(|_| letter != 'w');
+            let value = (letter != 'w').then(|| value.as_bytes().into());
             let reply = match letter {
                 'y' => Reply::Yes,
                 '?' => Reply::Unknown(NodeError {

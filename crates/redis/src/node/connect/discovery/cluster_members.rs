@@ -99,12 +99,9 @@ fn string(value: &RespValue) -> String {
 /// Parses one server entry of a `CLUSTER SLOTS` reply into its cluster node ID and address.
 fn server(entry: &RespValue, member: &ServerEndpoint) -> Option<(String, ServerEndpoint)> {
     let [host, RespValue::Integer(port), id, rest @ ..] = list(entry) else { return None };
-    let hostname = rest
-        .first()
-        .map_or(&[][..], list)
-        .chunks_exact(2)
-        .find(|pair| string(&pair[0]) == "hostname")
-        .map(|pair| string(&pair[1]));
+    let (fields, _) = rest.first().map_or(&[][..], list).as_chunks();
+    let hostname =
+        fields.iter().find(|[name, _]| string(name) == "hostname").map(|[_, value]| string(value));
 
     // Redis announces `?` if it should announce a hostname and has none.
     let host = Some(string(host)).filter(|host| host != "?")?;

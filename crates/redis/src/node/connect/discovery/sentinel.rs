@@ -294,8 +294,8 @@ async fn read_run_id(socket: &RedisConnection) -> Result<String, String> {
 
 /// Parses the value of `name` in a list of alternating names and values.
 fn parse_field<T: std::str::FromStr>(fields: &[String], name: &str) -> Option<T> {
-    let pair = fields.chunks_exact(2).find(|pair| pair[0] == name)?;
-    pair[1].parse().ok()
+    let [_, value] = fields.as_chunks().0.iter().find(|[field, _]| field == name)?;
+    value.parse().ok()
 }
 
 /// Returns the strings of a Sentinel's reply.
