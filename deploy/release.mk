@@ -39,7 +39,6 @@ archive-arm64:
 	  tools/release/archive $(ARM64_DIST) $(RELEASE_FILES)/redlockd-$(RELEASE_VERSION)-linux-arm64.tar.gz
 
 client-packages: $(VENV)/ready
-	@tools/need javac=default-jdk-headless mvn=maven npm=npm
 	CARGO="$(CARGO)" PYTHON=$(VENV)/bin/python tools/release/client-packages $(RELEASE_VERSION) $(RELEASE_FILES)
 
 checksums:
@@ -64,7 +63,7 @@ test-archive:
 
 ## prove-release: Install each file of `make release`, and take a lock with it
 prove-release: test-archive target/glibc-$(OLDEST_GLIBC)/ready target/grpcurl/ready
-	@tools/need curl=curl go=golang-go mvn=maven npm=npm qemu-aarch64=qemu-user
+	@tools/need curl=curl qemu-aarch64=qemu-user
 	PATH="$$PATH:$(CURDIR)/target/grpcurl/bin" ARCHIVE=$(RELEASE_FILES)/$(HOST_ARCHIVE) OLDEST_GLIBC=$(OLDEST_GLIBC) \
 	  $(RELEASE_TEST) --verbose release.prove_binaries release.prove_clients $(ARGS)
 

@@ -194,7 +194,6 @@ endef
 
 ### connect: Call a proxy with the official Connect libraries
 define check_connect
-@tools/need go=golang-go node=nodejs npm=npm
 $(BUILD_PROXY)
 tests/external/connect/run $(BUILT)/redlockd
 endef

@@ -6,9 +6,9 @@ REDIS_OR_VALKEY = $(if $(shell command -v valkey-server),,redis-server=redis-ser
 need-redis:
 	@tools/need redis-server=redis-server
 
-# The toolchains of the clients. Each check prints the steps that it has to skip.
-NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy javac=default-jdk-headless mvn=maven \
-  nginx=nginx node=nodejs npm=npm php=php-cli ruby=ruby
+# The programs that the tests of the clients use. Debian's Go, Java and Node.js are too old, so a check
+# prints the steps that it skips without them.
+NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need haproxy=haproxy nginx=nginx php=php-cli ruby=ruby
 
 # Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.
 test-programs: target/servers/default $(VENV)/ready
@@ -61,13 +61,11 @@ target/cargo-deny/ready target/helm/ready target/kubernetes/ready target/kvrocks
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --channel conda-forge $(PACKAGES) > /dev/null
 	@touch $@
 
-# Cargo plugins, pinned to versions that build with our minimum Rust version. They are installed
-# under target/, so that they do not replace globally installed ones.
+# Cargo plugins are installed under target/, so that they do not replace globally installed ones.
 TOOLS := $(abspath $(TARGET))/tools
-AUDITABLE := $(TOOLS)/cargo-auditable-0.7.7/bin/cargo-auditable
+AUDITABLE := $(TOOLS)/cargo-auditable-0.7.8/bin/cargo-auditable
 CYCLONEDX := $(TOOLS)/cargo-cyclonedx-0.5.10/bin/cargo-cyclonedx
-DENY_FROM_SOURCE := $(TOOLS)/cargo-deny-0.20.0/bin/cargo-deny
-# An exception: this version needs Rust 1.91.
+DENY_FROM_SOURCE := $(TOOLS)/cargo-deny-0.22.3/bin/cargo-deny
 CARGO_FUZZ := $(TOOLS)/cargo-fuzz-0.13.2/bin/cargo-fuzz
 
 # Each directory is named PROGRAM-VERSION.

@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v5
@@ -42,7 +42,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The stored instruction counts depend on the compiler's version.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests need an init process that reaps orphans, and they create namespaces and mounts.
       # Docker inside this container can limit memory only in the host's cgroup namespace.
       options: --init --privileged --cgroupns=host

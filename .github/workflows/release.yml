@@ -20,7 +20,7 @@ jobs:
     timeout-minutes: 180
     container:
       # Binaries built on the runner itself would need its newer glibc.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v5
@@ -33,7 +33,7 @@ jobs:
           expected=v$(make release-version)
           [ "$GITHUB_REF_NAME" = "$expected" ] ||
             { echo "the tag is $GITHUB_REF_NAME, but Cargo.toml needs $expected" >&2; exit 1; }
-      - run: make check-windows check-msrv
+      - run: make check-windows
       - run: make release
       - run: make prove-release
       - uses: actions/upload-artifact@v6
@@ -52,7 +52,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: brew install redis
       - run: make archive
       - run: make test-archive

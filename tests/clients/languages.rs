@@ -49,9 +49,9 @@ pub async fn build(client: &str) -> String {
 pub async fn python(driver: Driver) -> Option<Program> {
     static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
     let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    let probe = ["-c", "import sys; sys.exit(sys.version_info < (3, 9))"];
+    let probe = ["-c", "import sys; sys.exit(sys.version_info < (3, 15))"];
 
-    IS_AVAILABLE.get_or_init(|| toolchains::probe("Python 3.9", &python, &probe)).then(|| {
+    IS_AVAILABLE.get_or_init(|| toolchains::probe("Python 3.15", &python, &probe)).then(|| {
         let mut command = Command::new(python);
         match driver {
             Driver::Conformance => command.args(["-m", "redlockd.conformance"]),
@@ -67,9 +67,9 @@ pub async fn python(driver: Driver) -> Option<Program> {
 
 pub async fn node(driver: Driver) -> Option<Program> {
     static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
-    let probe = ["--eval", "process.exit(AbortSignal.any ? 0 : 1)"];
+    let probe = ["--eval", "process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)"];
 
-    IS_AVAILABLE.get_or_init(|| toolchains::probe("Node 20.3", "node", &probe)).then(|| {
+    IS_AVAILABLE.get_or_init(|| toolchains::probe("Node 26", "node", &probe)).then(|| {
         let mut command = Command::new("node");
         command.arg(root().join(match driver {
             Driver::Conformance => "clients/node/conformance.js",
