@@ -22,7 +22,7 @@ pub(super) fn raise_file_limit() {
 
 /// Disables transparent huge pages for this process.
 ///
-/// The allocator requests huge pages, which grow a 10 MB proxy to 40 MB without making it faster.
+/// Huge pages grow a 10 MB proxy to 40 MB without making it faster.
 /// `redlockd run` and `redlockd dev` do not call this, because their child processes would inherit
 /// the setting. A failure only increases memory use.
 pub(super) fn disable_huge_pages() {

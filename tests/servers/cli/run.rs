@@ -163,6 +163,20 @@ async fn command_inherits_stdin_and_gets_the_lease_in_its_environment() {
     assert!(tokens[1] > tokens[0], "{tokens:?}");
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn command_inherits_the_setting_for_transparent_huge_pages() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let command = ["grep", "THP_enabled", "/proc/self/status"];
+    let mut direct = Command::new(command[0]);
+    direct.args(&command[1..]);
+
+    let [expected, actual] = [direct, run_command(&[&deployment.proxy], &[], &command)]
+        .map(|mut command| CommandOutput::from(command.output().unwrap()).stdout);
+
+    assert_eq!(actual, expected);
+}
+
 #[tokio::test]
 async fn held_lock_fails_or_waits_depending_on_the_flags() {
     let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
