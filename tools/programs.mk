@@ -6,8 +6,8 @@ REDIS_OR_VALKEY = $(if $(shell command -v valkey-server),,redis-server=redis-ser
 need-redis:
 	@tools/need redis-server=redis-server
 
-# The programs that the tests of the clients use. Debian's Go, Java and Node.js are too old, so a check
-# prints the steps that it skips without them.
+# The programs that the tests of the clients use. The toolchains are not among them, because Debian's
+# are too old.
 NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need haproxy=haproxy nginx=nginx php=php-cli ruby=ruby
 
 # Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.

@@ -53,13 +53,15 @@ class OtherSystems(MachineTest):
         self.add_program("uname", "echo Darwin")
         self.add_recorder("brew")
 
-        output = self.execute("tools/need", "node=nodejs", "dh=debhelper", "npm=npm", status=1)
+        output = self.execute(
+            "tools/need", "redis-server=redis-server", "dh=debhelper", "redis-cli=redis-tools", status=1
+        )
 
         self.assertEqual(
             output.splitlines(),
             [
-                "needed and not on PATH: node dh npm. To continue:",
-                "  brew install node",
+                "needed and not on PATH: redis-server dh redis-cli. To continue:",
+                "  brew install redis",
                 "  install your system's equivalent of the Debian package debhelper",
             ],
         )

@@ -26,6 +26,6 @@ pub fn duration(duration: Option<prost_types::Duration>) -> std::time::Duration 
     duration.and_then(|duration| duration.try_into().ok()).unwrap_or_default()
 }
 
-// Only the test that generates the code uses these crates, and Cargo has no optional dev-dependencies.
+// Only the generator's test uses these crates, but Cargo has no optional dev-dependencies.
 #[cfg(feature = "regenerate")]
 use {protox as _, tonic_prost_build as _};
