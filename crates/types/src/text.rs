@@ -8,6 +8,8 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
+use unicode_normalization::char::is_combining_mark;
+
 /// Unicode byte order mark, which some editors write at the start of a file.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
@@ -201,8 +203,9 @@ pub fn visible(text: &str) -> Cow<'_, str> {
     for character in text.chars() {
         match character {
             '"' | '\'' | '\\' => shown.push(character),
-            // Prepend a letter, because `escape_debug` escapes a leading combining mark.
-            _ => shown.extend(['a', character].iter().collect::<String>().escape_debug().skip(1)),
+            // Hindi, Thai and decomposed accents need these marks, which `escape_debug` escapes.
+            _ if is_combining_mark(character) => shown.push(character),
+            _ => shown.extend(character.escape_debug()),
         }
     }
     Cow::Owned(shown)
