@@ -4,7 +4,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
+};
 
 /// A test CA and a server certificate, stored in a temporary directory.
 pub struct Certificates {
@@ -23,6 +25,8 @@ impl Certificates {
         let mut params = CertificateParams::new([]).unwrap();
         params.distinguished_name.push(DnType::CommonName, "the CA of this test");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        // Python requires this extension, and the key identifier in `issue`.
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let ca = directory.path().join("ca.pem");
@@ -35,7 +39,7 @@ impl Certificates {
 
     /// Issues a certificate for `name` and writes it and its private key to the given paths.
     pub fn sign(&self, name: &str, cert: &Path, key: &Path) {
-        self.issue(&CertificateParams::new([name.to_owned()]).unwrap(), cert, key);
+        self.issue(CertificateParams::new([name.to_owned()]).unwrap(), cert, key);
     }
 
     /// Issues a certificate for 127.0.0.1 that is valid during `period`, in Unix seconds.
@@ -44,10 +48,11 @@ impl Certificates {
         let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
         params.not_before = epoch + Duration::from_secs(period.start);
         params.not_after = epoch + Duration::from_secs(period.end);
-        self.issue(&params, cert, key);
+        self.issue(params, cert, key);
     }
 
-    fn issue(&self, params: &CertificateParams, cert: &Path, key: &Path) {
+    fn issue(&self, mut params: CertificateParams, cert: &Path, key: &Path) {
+        params.use_authority_key_identifier_extension = true;
         let key_pair = KeyPair::generate().unwrap();
         let signed = params.signed_by(&key_pair, &self.issuer).unwrap();
         std::fs::write(cert, signed.pem()).unwrap();
