@@ -3624,6 +3624,9 @@ pub struct RecentActivity {
     /// Whether `callers` is limited to this caller's identity, which lacks the `operate` permission.
     #[prost(bool, tag = "3")]
     pub own_identity_only: bool,
+    /// Random ID of the proxy process. Unlike a hostname and port, it is unique among the proxies.
+    #[prost(string, tag = "4")]
+    pub proxy_id: ::prost::alloc::string::String,
 }
 /// Number of acquires that one lock has refused.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

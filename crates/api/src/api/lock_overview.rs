@@ -131,6 +131,7 @@ impl Api {
             contended: contended.collect(),
             callers: callers.collect(),
             own_identity_only,
+            proxy_id: self.coordinator.proxy_id().to_owned(),
         }
     }
 

@@ -19,7 +19,7 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The recent activity of one or more proxies.
 #[derive(Default)]
 pub(super) struct CombinedActivity {
-    /// The names of the proxies whose activity is included.
+    /// The IDs of the proxies whose activity is included.
     pub proxies: BTreeSet<String>,
     /// Each proxy whose activity is missing, with the reason.
     pub missing: Vec<(String, String)>,
@@ -53,12 +53,13 @@ impl CombinedActivity {
         &mut self,
         OverviewResponse { proxy, version, activity, .. }: &OverviewResponse,
     ) {
-        let Some(RecentActivity { contended, callers, own_identity_only }) = activity else {
+        let Some(RecentActivity { contended, callers, own_identity_only, proxy_id }) = activity
+        else {
             let reason = format!("version {version} does not count them");
             return self.missing.push((proxy.clone(), reason));
         };
         // Several addresses can lead to one proxy.
-        if !self.proxies.insert(proxy.clone()) {
+        if !self.proxies.insert(proxy_id.clone()) {
             return;
         }
 

@@ -368,15 +368,17 @@ mod tests {
         Dashboard::new(&data(overview, nodes), width)
     }
 
-    /// Returns the overview of a proxy at which each of `refusals` belongs to one lock.
-    fn with_refusals(proxy: &str, refusals: &[u64]) -> OverviewResponse {
+    /// Returns the overview of a proxy at which each of `refusals` belongs to one lock. All such
+    /// proxies have the same hostname and port.
+    fn with_refusals(proxy_id: &str, refusals: &[u64]) -> OverviewResponse {
         let lock = |(number, &refusals)| ContendedLock { name: format!("hot{number}"), refusals };
         let activity = RecentActivity {
             contended: refusals.iter().enumerate().map(lock).collect(),
             callers: vec![CallerActivity { caller: "ci\x1b".into(), requests: 9, rejections: 4 }],
             own_identity_only: false,
+            proxy_id: proxy_id.to_owned(),
         };
-        OverviewResponse { proxy: proxy.to_owned(), activity: Some(activity), ..overview() }
+        OverviewResponse { proxy: "host:50051".into(), activity: Some(activity), ..overview() }
     }
 
     /// Renders the dashboard with single spaces between its words.

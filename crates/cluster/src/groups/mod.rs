@@ -193,6 +193,11 @@ impl NodeGroupRouter {
         self.default_coordinator().metrics()
     }
 
+    /// Returns this proxy's random ID, which changes with each start.
+    pub fn proxy_id(&self) -> &str {
+        self.default_coordinator().proxy_id()
+    }
+
     /// Returns this proxy's display name.
     pub fn name(&self) -> &str {
         self.default_coordinator().name()

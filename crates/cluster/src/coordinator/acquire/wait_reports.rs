@@ -87,9 +87,14 @@ impl Coordinator {
         }
     }
 
+    /// Returns this proxy's random ID, which changes with each start.
+    pub fn proxy_id(&self) -> &str {
+        self.channels.proxy_id()
+    }
+
     /// Returns this proxy's display name: its host and port if set, or otherwise its random ID.
     pub fn name(&self) -> &str {
-        self.waits.name.get().map_or(self.channels.proxy_id(), String::as_str)
+        self.waits.name.get().map_or(self.proxy_id(), String::as_str)
     }
 
     /// Sets this proxy's display name. Only the first call takes effect.
