@@ -17,6 +17,12 @@ pub const COUNTERS_KEY: &str = "redlockd:fence:buckets";
 /// `redlockd_engine::nodes::node_identity`).
 pub(crate) const IDENTITY_KEY: &str = "redlockd:identity";
 
+/// The Redis key that stores a baseline for the server's `evicted_keys` statistic, as
+/// `RUN_ID COUNT`. A count above the baseline means new data loss.
+///
+/// The baseline is the count at the start of the node's last recovery.
+pub const EVICTIONS_KEY: &str = "redlockd:evictions";
+
 /// The key of the sorted set in which a node stores tombstones (see
 /// `redlockd_engine::lease::tombstone`).
 pub(crate) const TOMBSTONE_KEY: &str = "redlockd:ended";

@@ -124,6 +124,35 @@ async fn a_change_to_wait_counts_only_the_evictions_since_the_first_start() {
 }
 
 #[tokio::test]
+async fn check_reports_the_evictions_that_a_change_to_wait_would_count() {
+    let node = Redis::start(&EVICTING);
+    let evict_another_key = || {
+        node.cli(&["SET", "cached", "1", "EX", "300"]);
+        evict(&node);
+    };
+    let check = |flags: &[&str]| {
+        let mut command = redlockd();
+        command.args(["check", "--nodes-urls", &node.url()]).args(PATIENT).args(flags);
+        let report = CommandOutput::from(command.output().unwrap()).stdout;
+        assert_contains(&report, &["on_data_loss in effect"]);
+        report.contains("evicted-keys")
+    };
+
+    evict_another_key();
+    let proxy = Proxy::builder().urls(&[node.url()]).patient().flags(&RESUME).start().await;
+    assert!(!check(&[]), "an eviction from before the first start has lost no lock");
+
+    evict_another_key();
+    assert!(check(&[]));
+    assert!(!check(&RESUME), "this configuration keeps the policy");
+    assert!(!check(&["--allow-unsafe", "eviction"]), "this configuration ignores evictions");
+
+    assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
+    wait_for_quarantine(&proxy, 0).await;
+    assert!(!check(&[]));
+}
+
+#[tokio::test]
 async fn allow_unsafe_disables_the_check() {
     let Deployment { cluster, proxy } =
         with_managed_node().flags(&["--allow-unsafe", "eviction"]).start().await;

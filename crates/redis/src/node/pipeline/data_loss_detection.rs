@@ -15,17 +15,11 @@ use redlockd_engine::mutant;
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use tracing::warn;
 
-use crate::node::reserved_keys::{HOLD_INDEX_KEY, IDENTITY_KEY, RECORD_KEY};
+use crate::node::reserved_keys::{EVICTIONS_KEY, HOLD_INDEX_KEY, IDENTITY_KEY, RECORD_KEY};
 use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::scripts::eviction_script;
 use crate::node::wire::server_info::{field, first_text, parse_replication};
 use crate::node::{ConnectionError, ServerInfo};
-
-/// The Redis key that stores a baseline for the server's `evicted_keys` statistic. A count above
-/// the baseline means new data loss.
-///
-/// The baseline is the count at the start of the node's last recovery.
-const BASELINE_KEY: &str = "redlockd:evictions";
 
 /// The Redis key that stores a copy of the server's statistics, so that a later `CONFIG RESETSTAT`
 /// can be detected.
@@ -83,7 +77,7 @@ struct EvictedKeyCounts {
     ///
     /// Cleared when the server's statistics are reset.
     has_baseline: bool,
-    /// Whether Redis might evict `BASELINE_KEY` itself.
+    /// Whether Redis might evict `EVICTIONS_KEY` itself.
     ///
     /// This is possible under an `allkeys` eviction policy.
     may_lose_baseline: bool,
@@ -319,7 +313,7 @@ impl DataLossDetector {
         let run_id = self.run_id.get().map_or("", |run_id| run_id);
 
         let mut words = vec!["EVAL", eviction_script(), "5"];
-        words.extend([RECORD_KEY, BASELINE_KEY, STATISTICS_KEY, IDENTITY_KEY, HOLD_INDEX_KEY]);
+        words.extend([RECORD_KEY, EVICTIONS_KEY, STATISTICS_KEY, IDENTITY_KEY, HOLD_INDEX_KEY]);
         words.extend([run_id, &assumed]);
         words.extend(statistics.iter().map(|reply| reply.as_ref().map_or("", first_text)));
         resp::write_command(out, &words);
