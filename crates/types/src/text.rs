@@ -204,11 +204,22 @@ pub fn visible(text: &str) -> Cow<'_, str> {
         match character {
             '"' | '\'' | '\\' => shown.push(character),
             // Hindi, Thai and decomposed accents need these marks, which `escape_debug` escapes.
-            _ if is_combining_mark(character) => shown.push(character),
+            _ if is_visible_mark(character) => shown.push(character),
             _ => shown.extend(character.escape_debug()),
         }
     }
     Cow::Owned(shown)
+}
+
+/// Returns whether `character` is a combining mark that a terminal shows.
+///
+/// The exceptions are Unicode's default ignorable marks, apart from U+FE0F, which emoji need.
+fn is_visible_mark(character: char) -> bool {
+    let is_ignorable = matches!(
+        u32::from(character),
+        0x34f | 0x17b4..=0x17b5 | 0x180b..=0x180f | 0xfe00..=0xfe0e | 0xe0100..=0xe01ef
+    );
+    is_combining_mark(character) && !is_ignorable
 }
 
 /// Formats a lock name for display, quoting it if it starts or ends with whitespace.
@@ -296,6 +307,11 @@ mod tests {
         assert_eq!(visible("\x1b[31mred\r\n"), "\\u{1b}[31mred\\r\\n");
         assert_eq!(visible("a\u{202e}b\u{200b}c\u{feff}"), "a\\u{202e}b\\u{200b}c\\u{feff}");
         assert_eq!(visible("Grüße 你好 हिन्दी e\u{301}"), "Grüße 你好 हिन्दी e\u{301}");
+        assert_eq!(visible("\u{26a0}\u{fe0f}"), "\u{26a0}\u{fe0f}");
+        assert_eq!(
+            visible("a\u{34f}\u{17b4}\u{180b}\u{fe00}\u{e0100}b"),
+            r"a\u{34f}\u{17b4}\u{180b}\u{fe00}\u{e0100}b"
+        );
     }
 
     #[test]
