@@ -1,4 +1,4 @@
-//! Runs nginx or HAProxy, with the manual's timeouts, between a client and its proxies.
+//! Runs nginx or HAProxy, with the manual's settings, between a client and its proxies.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -107,12 +107,23 @@ impl Balancer {
     }
 }
 
+/// Returns the manual's example for `program`.
+fn documented_example(program: &str) -> String {
+    let page = std::fs::read_to_string(root().join("docs/deployment.md")).unwrap();
+    let (_, rest) = page.split_once(&format!("```{program}\n")).unwrap();
+    rest.split_once("```").unwrap().0.to_owned()
+}
+
 /// Returns the first paragraph of the manual's example for `program`, which has its timeouts.
 fn documented_settings(program: &str) -> String {
-    let page = std::fs::read_to_string(root().join("docs/deployment.md")).unwrap();
-    let (_, example) = page.split_once(&format!("```{program}\n")).unwrap();
-    let (settings, _) = example.split_once("\n\n").unwrap();
-    format!("{settings}\n")
+    format!("{}\n", documented_example(program).split_once("\n\n").unwrap().0)
+}
+
+/// Returns the first upstream server of the manual's nginx example, with the address of `proxy`.
+fn nginx_upstream_server(proxy: &Proxy) -> String {
+    let example = documented_example("nginx");
+    let (_, rest) = example.split_once("server 10.0.0.1:50051").unwrap();
+    format!("server {}{} ", proxy.grpc, rest.lines().next().unwrap())
 }
 
 fn nginx_config(home: &str, uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> String {
@@ -127,7 +138,7 @@ fn nginx_config(home: &str, uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> 
     let (protocol, pass) =
         if uses_grpc { ("http2", "grpc_pass grpc") } else { ("", "proxy_pass http") };
     for (port, pool) in listeners {
-        let servers: String = pool.iter().map(|proxy| format!("server {}; ", proxy.grpc)).collect();
+        let servers: String = pool.iter().map(|proxy| nginx_upstream_server(proxy)).collect();
         writeln!(config, "upstream pool{port} {{ {servers}}}").unwrap();
         writeln!(
             config,

@@ -1,16 +1,17 @@
-//! Runs all clients at once behind one TCP address. `make prove-haproxy` is the long form.
+//! Tests restarts and outages of proxies behind one address. `make prove-haproxy` is the long form.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use nix::sys::signal::Signal;
+use redlockd::proto::lock_service_client::LockServiceClient;
 use serde_json::json;
 use tokio::time::sleep;
 
 use crate::balancer::{Balancer, BalancerKind};
 use crate::driver::{ConformanceDriver, lock_command};
-use crate::fixture::{LONG_MS, proxy_behind_gates};
+use crate::fixture::{LONG_MS, proxy_behind_gates, setup_request};
 use crate::languages::{self, Driver::Conformance, Program};
 use crate::support::fault_gate::FaultGate;
 use crate::support::*;
@@ -132,6 +133,30 @@ async fn leases_survive_a_partition_and_a_rolling_restart_behind_haproxy() {
         holders.assert_working_for(ttl).await;
     }
     holders.finish().await;
+}
+
+#[tokio::test]
+async fn no_request_fails_in_a_rolling_restart_behind_nginx() {
+    if !BalancerKind::Nginx.is_installed() {
+        return;
+    }
+
+    let Deployment { cluster, proxy: mut first } = Deployment::nodes(1).patient().start().await;
+    let mut second = cluster.proxy().start().await;
+    let balancer = Balancer::start(BalancerKind::Nginx, true, &[&[&first, &second]]).await;
+    let mut client = LockServiceClient::connect(balancer.urls[0].clone()).await.unwrap();
+
+    for proxy in [&mut first, &mut second] {
+        proxy.process.signal(Signal::SIGTERM);
+        proxy.process.wait_for_exit().await;
+
+        // nginx sends one of these two requests to the stopped proxy first.
+        let lease = granted(&mut client, setup_request("job")).await;
+        release(&mut client, &lease.lock_id).await;
+
+        proxy.restart().await;
+        proxy.ready().await;
+    }
 }
 
 #[tokio::test]

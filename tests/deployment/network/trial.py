@@ -22,8 +22,8 @@ TTL_BEHIND_NGINX = 30
 LONG_TTL = 240
 #: The limit for an acquire and its release. A call that goes to a dead proxy takes at least 2 s.
 FAST = 1.5
-#: The time for which all calls must be fast. It exceeds the default TTL, the 10 s for which nginx avoids
-#: a failed server, and the time until the kernel's last retransmission.
+#: The time for which all calls must be fast. It exceeds the default TTL, and the time until the kernel's
+#: last retransmission.
 STREAK = 12
 #: The time after the end of an outage within which everything must have recovered.
 RECOVERY_TIMEOUT = 45
