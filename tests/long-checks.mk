@@ -50,7 +50,7 @@ endef
 ### upgrade: Upgrade three proxies under load from the last release (FROM=COMMIT)
 # Also upgrades with only the ACL rules that the commit documented. Then checks that both versions
 # serve each other's leases, and compares their Redis command counts.
-FROM ?= 89fb42d0
+FROM ?= 02e76990
 OLD_COMMIT = $(shell git rev-parse --verify --short=7 "$(FROM)^{commit}")
 define check_upgrade
 $(SUBMAKE) target/upgrade/$(or $(OLD_COMMIT),$(error FROM=$(FROM) is not a commit))/redlockd
