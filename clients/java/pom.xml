@@ -3,7 +3,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>redlockd</groupId>
   <artifactId>redlockd-parent</artifactId>
-  <version>0.2.0</version>
+  <version>0.3.0</version>
   <packaging>pom</packaging>
   <description>Java client for the redlockd distributed lock service</description>
 

@@ -26,4 +26,4 @@ patches:
     patch: |
       - {op: remove, path: /spec/ports/0/appProtocol}
 images:
-  - {name: registry.example/redlockd, newTag: 0.2.0}
+  - {name: registry.example/redlockd, newTag: 0.3.0}

@@ -95,7 +95,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: redlockd}
       containers:
         - name: redlockd
-          image: registry.example/redlockd:0.2.0
+          image: registry.example/redlockd:0.3.0
           args: [serve, --config, /etc/redlockd/redlockd.toml]
           ports:
             - {name: grpc, containerPort: 50051}

@@ -4,7 +4,7 @@
   <parent>
     <groupId>redlockd</groupId>
     <artifactId>redlockd-parent</artifactId>
-    <version>0.2.0</version>
+    <version>0.3.0</version>
   </parent>
   <artifactId>redlockd-conformance</artifactId>
   <description>Driver for the conformance suite in tests/clients</description>

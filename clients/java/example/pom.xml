@@ -25,7 +25,7 @@
     <dependency>
       <groupId>redlockd</groupId>
       <artifactId>redlockd-shedlock</artifactId>
-      <version>0.2.0</version>
+      <version>0.3.0</version>
     </dependency>
   </dependencies>
 

@@ -4,7 +4,7 @@
   <parent>
     <groupId>redlockd</groupId>
     <artifactId>redlockd-parent</artifactId>
-    <version>0.2.0</version>
+    <version>0.3.0</version>
   </parent>
   <artifactId>redlockd-spring-integration</artifactId>
   <description>Spring Integration LockRegistry for redlockd</description>

@@ -4,7 +4,7 @@
   <parent>
     <groupId>redlockd</groupId>
     <artifactId>redlockd-parent</artifactId>
-    <version>0.2.0</version>
+    <version>0.3.0</version>
   </parent>
   <artifactId>redlockd-tests</artifactId>
   <description>Tests of all modules, which share one JVM and one cluster</description>
