@@ -10,6 +10,12 @@ use std::time::Duration;
 /// How often renewals rewrite a lease's metadata.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The number of bits of a grant time in Unix milliseconds. A lock ID has the TTL above them.
+pub const GRANT_TIME_BITS: u32 = 42;
+
+/// The latest grant time in Unix milliseconds, in the year 2109. It is also the time's bit mask.
+pub const MAX_GRANT_TIME_MS: u64 = (1 << GRANT_TIME_BITS) - 1;
+
 /// The start time, proxy, client address and reason of a lease, for display to operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseMetadata {
@@ -50,7 +56,8 @@ impl LeaseMetadata {
         let (peer, reason) = rest.split_once('\t').unwrap_or_default();
 
         Some(Self {
-            since_ms: since.parse().ok()?,
+            // A 0.2.0 proxy stores a lock ID's TTL together with its grant time.
+            since_ms: since.parse::<u64>().ok()? & MAX_GRANT_TIME_MS,
             proxy: proxy.to_owned(),
             peer: peer.to_owned(),
             reason: reason.to_owned(),
@@ -99,9 +106,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    #[test]
+    fn a_ttl_above_the_grant_time_is_ignored() {
+        let text = format!("{}\tproxy", 45_000_u64 << GRANT_TIME_BITS | 1_700_000_000_123);
+        assert_eq!(LeaseMetadata::read(&text).unwrap().since_ms, 1_700_000_000_123);
+    }
+
     proptest! {
         #[test]
-        fn metadata_round_trips(since_ms: u64, texts: [String; 3]) {
+        fn metadata_round_trips(since_ms in 0..=MAX_GRANT_TIME_MS, texts: [String; 3]) {
             let [proxy, peer, reason] = texts.map(|text| text.replace(char::is_control, ""));
             let metadata = LeaseMetadata { since_ms, proxy, peer, reason };
             prop_assert_eq!(LeaseMetadata::read(&metadata.write()), Some(metadata));

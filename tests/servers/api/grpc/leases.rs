@@ -88,6 +88,25 @@ async fn expired_lock_id_does_not_affect_the_next_holder() {
 }
 
 #[tokio::test]
+async fn a_renewal_without_a_ttl_uses_the_longer_of_the_granted_and_the_default_ttl() {
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let mut client = deployment.proxy.client().await;
+
+    for (name, granted_s, expected_s) in [("long", 200, 200), ("//a/b", 200, 200), ("short", 4, 10)]
+    {
+        let request = AcquireRequest { ttl: seconds(granted_s), ..request_for(name) };
+        let held = granted(&mut client, request).await;
+        let Renewed::Renewed(renewed) = renew(&mut client, &held.lock_id, None).await else {
+            panic!("{name} is lost")
+        };
+
+        let (validity, expected) =
+            (std_duration(renewed.validity), Duration::from_secs(expected_s));
+        assert!(expected / 2 < validity && validity < expected, "{name}: {validity:?}");
+    }
+}
+
+#[tokio::test]
 async fn renewal_extends_the_keys_and_never_shortens_them() {
     let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
