@@ -16,7 +16,7 @@ const transports = {
   "connect-node, HTTP/2, gRPC, gzip": node.createGrpcTransport({ baseUrl, ...gzip }),
 };
 
-/** Acquires a lock in a session, then half-closes the stream. */
+/** Acquires a lock in a session, and closes the session. */
 async function checkSession(client, name) {
   let onGranted;
   const granted = new Promise((resolve) => (onGranted = resolve));
@@ -24,6 +24,7 @@ async function checkSession(client, name) {
     yield { seq: 1n, message: { case: "open", value: {} } };
     yield { seq: 2n, message: { case: "acquire", value: { request: { name } } } };
     await granted;
+    yield { seq: 3n, message: { case: "close", value: {} } };
   }
   const received = [];
   for await (const { message } of client.session(requests())) {
