@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use prost::Message;
-use redlockd::proto::{AcquireRequest, ListRequest, WatchRequest};
+use redlockd::proto::{AcquireRequest, ListRequest, RenewRequest, WatchRequest};
 use tokio::net::TcpSocket;
 use tonic::Code;
 
@@ -21,8 +21,10 @@ pub async fn connect(proxy: SocketAddr, from: &str, window: u32) -> SendRequest<
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(SocketAddr::new(from.parse().unwrap(), 0)).unwrap();
     let stream = socket.connect(proxy).await.unwrap();
-    let (requests, connection) =
-        h2::client::Builder::new().initial_window_size(window).handshake(stream).await.unwrap();
+    let mut builder = h2::client::Builder::new();
+    // By default, h2 closes a connection that has about 150 small unread responses.
+    builder.initial_window_size(window).data_frame_budget(usize::MAX / 2);
+    let (requests, connection) = builder.handshake(stream).await.unwrap();
     tokio::spawn(connection);
     requests
 }
@@ -61,7 +63,12 @@ pub async fn call(
     message: &impl Message,
 ) -> ResponseFuture {
     let (response, mut body) = start_request(requests, method).await;
+    send_message(&mut body, message);
+    response
+}
 
+/// Sends `message` as the whole body of a gRPC request.
+fn send_message(body: &mut SendStream<Bytes>, message: &impl Message) {
     let message = message.encode_to_vec();
     let mut framed = BytesMut::new();
     framed.put_u8(0);
@@ -69,7 +76,6 @@ pub async fn call(
     framed.put_slice(&message);
 
     body.send_data(framed.freeze(), true).unwrap();
-    response
 }
 
 /// Returns the response body, or the status code as `Err` if the response is trailers-only.
@@ -117,6 +123,30 @@ async fn incomplete_requests_are_limited_for_every_service() {
     let other = connect(proxy.grpc, "127.0.0.2", 65_535).await;
     let response = call(&other, LIST, &ListRequest::default()).await;
     assert!(body_or_status(response).await.is_ok(), "others are served");
+}
+
+/// Node.js sends a burst of calls in this order.
+#[tokio::test]
+#[ignore = "slow"]
+async fn lock_calls_are_served_if_all_their_headers_precede_their_bodies() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let requests = connect(deployment.proxy.grpc, "127.0.0.1", 65_535).await;
+    let lock_id = granted(&mut deployment.proxy.client().await, request_for("a")).await.lock_id;
+
+    let mut calls = Vec::new();
+    for _ in 0..1_500 {
+        calls.push(start_request(&requests, "redlock.v1.LockService/Renew").await);
+    }
+    // The response to a later call shows that the proxy has read all headers.
+    assert!(body_or_status(call(&requests, LIST, &ListRequest::default()).await).await.is_ok());
+
+    let renewal = RenewRequest { lock_id, ..RenewRequest::default() };
+    for (_, body) in &mut calls {
+        send_message(body, &renewal);
+    }
+    for (response, _) in calls {
+        assert_eq!(body_or_status(response).await.err(), None);
+    }
 }
 
 #[tokio::test]
