@@ -40,6 +40,7 @@ mod migration_faults;
 #[cfg(feature = "mutants")]
 mod mutants;
 mod partial;
+mod partial_leases;
 mod random_runs;
 mod reconfiguration;
 mod repairs;

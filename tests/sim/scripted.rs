@@ -22,7 +22,7 @@ use crate::world::{SecondProxyConfig, World, WorldConfig};
 use crate::{
     client_responses, counters, distant, fairness, hold_pruning, holds, jobs, late_replies,
     late_tombstones, leases, list_change_faults, long_jobs, membership, migration,
-    migration_faults, reconfiguration, repairs,
+    migration_faults, partial_leases, reconfiguration, repairs,
 };
 
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
@@ -118,6 +118,7 @@ fn all() -> Vec<ScriptedScenario> {
         late_tombstones::scenarios(),
         repairs::scenarios(),
         late_replies::scenarios(),
+        partial_leases::scenarios(),
     ]
     .concat()
 }

@@ -234,7 +234,8 @@ mod tests {
 
     #[test]
     fn the_refusal_of_a_single_node_decides_nothing() {
-        let mut with_first_node = AcquireRound::with_first_node(Quorum::of(3).unwrap(), 0);
+        let first = crate::quorum::node_incarnation::NodeSet::default().with(0);
+        let mut with_first_node = AcquireRound::with_first_nodes(Quorum::of(3).unwrap(), first);
         let refusal = Reply::Other(StoredLock {
             value: Some(b"a"[..].into()),
             left_ms: None,

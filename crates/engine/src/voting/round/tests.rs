@@ -21,6 +21,10 @@ fn vote() -> Option<MembershipProof> {
     Some(MembershipProof::default())
 }
 
+fn nodes(indexes: &[NodeIndex]) -> NodeSet {
+    indexes.iter().fold(NodeSet::default(), |set, node| set.with(*node))
+}
+
 fn refusal() -> Reply {
     Reply::Other(stored("other", 500))
 }
@@ -427,7 +431,7 @@ fn a_release_that_fails_twice_does_not_count_its_own_delete_as_a_denial() {
 #[test]
 fn one_node_is_asked_before_the_others() {
     let round = || {
-        let mut round = AcquireRound::with_first_node(quorum(5), 2);
+        let mut round = AcquireRound::with_first_nodes(quorum(5), nodes(&[2]));
         assert!(round.on_sending(2));
         round
     };
@@ -578,5 +582,42 @@ fn a_copy_of_the_request_is_the_holder_only_if_a_higher_attempt_would_win() {
             round.replied(node, (*reply).clone());
         }
         assert_eq!(round.is_refused_by_copy(&own), expected, "{replies:?}");
+    }
+}
+
+#[test]
+fn a_holder_is_partial_only_if_it_has_a_quorum_and_another_voter_lacks_it() {
+    let rival = || Reply::Other(stored("rival", 500));
+    let reader = |value| Reply::Other(StoredLock { shared_holders: 1, ..stored(value, 500) });
+    for (replies, expected) in [
+        ([refusal(), Reply::Yes, refusal()], Some(nodes(&[0, 2]))),
+        ([refusal(), refusal(), rival()], Some(nodes(&[0, 1]))),
+        ([reader("one"), reader("two"), Reply::Yes], Some(nodes(&[0, 1]))),
+        ([refusal(), refusal(), refusal()], None),
+        ([refusal(), refusal(), unknown(true)], None),
+        ([refusal(), rival(), Reply::Yes], None),
+    ] {
+        let mut round = sent(3);
+        for (node, reply) in replies.iter().enumerate() {
+            round.replied(node, reply.clone());
+        }
+        assert_eq!(round.nodes_of_partial_holder(), expected, "{replies:?}");
+    }
+}
+
+#[test]
+fn the_other_nodes_are_asked_as_soon_as_the_first_cannot_show_one_holder() {
+    use AcquireStep::{AskRemaining, GiveUp, Wait};
+
+    for (replies, expected) in [
+        (vec![refusal(), refusal()], vec![Wait, GiveUp(QuorumFailure::Contended)]),
+        (vec![refusal(), Reply::Other(stored("rival", 500))], vec![Wait, AskRemaining]),
+        (vec![refusal(), Reply::Yes], vec![Wait, AskRemaining]),
+        (vec![unknown(false)], vec![AskRemaining]),
+        (vec![Reply::Yes, Reply::Yes], vec![AskRemaining, AcquireStep::Grant]),
+    ] {
+        let mut round = AcquireRound::with_first_nodes(quorum(3), nodes(&[0, 1]));
+        let steps = replies.iter().enumerate().map(|(node, it)| round.replied(node, it.clone()));
+        assert_eq!(Vec::from_iter(steps), expected, "{replies:?}");
     }
 }
