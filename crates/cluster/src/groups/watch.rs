@@ -11,7 +11,7 @@ use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::LockSelector;
 
 use super::NodeGroupRouter;
-use crate::coordinator::inspect::watch::{Watch, WatchEvent};
+use crate::coordinator::inspect::watch::{GapCause, Watch, WatchEvent};
 use crate::coordinator::{Coordinator, NoQuorum};
 
 /// A subscription to lock events across groups. Dropping it ends the watch.
@@ -58,12 +58,10 @@ impl MultiGroupWatch {
                 if self.watches.iter().any(|part| part.coordinator.is_replaced()) {
                     self.group_names.clear();
                     self.update_groups()?;
-                    return Ok(WatchEvent::Gap("the proxy reloaded its node addresses".to_owned()));
+                    return Ok(WatchEvent::Gap(GapCause::Reload));
                 }
                 if self.update_groups()? {
-                    return Ok(WatchEvent::Gap(
-                        "the watched locks migrated to another group".to_owned(),
-                    ));
+                    return Ok(WatchEvent::Gap(GapCause::Migration));
                 }
                 continue;
             };

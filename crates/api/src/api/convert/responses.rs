@@ -294,9 +294,9 @@ pub fn event(event: WatchEvent) -> proto::WatchResponse {
         WatchEvent::Complete => {
             proto::WatchResponse { kind: Kind::Complete.into(), ..proto::WatchResponse::default() }
         }
-        WatchEvent::Gap(detail) => proto::WatchResponse {
+        WatchEvent::Gap(cause) => proto::WatchResponse {
             kind: Kind::Gap.into(),
-            detail,
+            detail: cause.to_string(),
             ..proto::WatchResponse::default()
         },
         WatchEvent::Granted(name, mode, owner, ttl) => {

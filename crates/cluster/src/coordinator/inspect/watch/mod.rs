@@ -1,7 +1,7 @@
 //! Streams lock events to watchers. An event is emitted once a quorum of nodes has published it.
 //!
 //! Nodes publish events without storing them, so events can be lost. A `Complete` marker starts a
-//! period without loss. A `Gap` marker ends it when a subscription fails or the reader is too slow.
+//! period without loss, and a `Gap` marker ends it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,6 +19,8 @@ use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
 
+mod expiry_checks;
+
 /// The number of events buffered per watcher. A watcher that falls further behind loses events and
 /// is notified of the gap.
 const MAX_BUFFERED_EVENTS: usize = 1_024;
@@ -35,13 +37,6 @@ const TALLY_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// After this time it warns the watcher that events might be lost.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The delay before an expiry check is repeated if the nodes could not be queried.
-const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The maximum number of leases that one maintenance run checks for expiry. It keeps simultaneous
-/// expiries from overflowing a watcher's buffer.
-const MAX_EXPIRY_CHECKS: usize = 64;
 
 /// The most time that a replaced lease can have left and still be reported as expired.
 ///
@@ -61,7 +56,7 @@ pub enum WatchEvent {
     /// A marker that no events are lost from this point on.
     Complete,
     /// A marker that events might be lost until the next `Complete`, with the reason.
-    Gap(String),
+    Gap(GapCause),
     /// A quorum granted a lease. The fields are the lock name, mode, owner label and TTL.
     Granted(LockName, HoldMode, Option<OwnerLabel>, Duration),
     /// A release passed the lock directly to a waiter. The fields are the lock name and the new
@@ -71,6 +66,29 @@ pub enum WatchEvent {
     Released(LockName, HoldMode),
     /// A lease expired without being released.
     Expired(LockName, HoldMode),
+}
+
+/// The reason why a watcher might miss events.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum GapCause {
+    /// The subscription to the node with this address has failed.
+    #[error("the proxy is not subscribed to lock events on node {0}")]
+    Unsubscribed(Arc<str>),
+    /// The watcher's buffer has overflowed.
+    #[error("events were dropped because the client read the watch stream too slowly")]
+    SlowReader,
+    /// Too many events were waiting for their quorum.
+    #[error("events were dropped because too many lock events arrived at once")]
+    TooManyEvents,
+    /// The expiry check of a watched lease is long overdue.
+    #[error("expiries are reported late because too many watched leases are due at once")]
+    LateExpiries,
+    /// The watch has moved to the connections of a reloaded configuration.
+    #[error("the proxy reloaded its node addresses")]
+    Reload,
+    /// The watch has moved to another node group.
+    #[error("the watched locks migrated to another group")]
+    Migration,
 }
 
 /// The active watchers of a coordinator and their shared state.
@@ -88,6 +106,8 @@ struct WatchState {
     /// started.
     pending_scans: VecDeque<LockSelector>,
     is_scanning: bool,
+    /// The number of lock names that expiry checks are reading.
+    reads_in_flight: usize,
     /// The lock names that changed while the nodes were being scanned for existing leases.
     ///
     /// The scan's results for these names are stale.
@@ -96,9 +116,6 @@ struct WatchState {
 
 /// The key of a tracked lease: the lock name, plus the lease ID for a shared holder.
 type TrackedLeaseKey = (LockName, Option<Arc<str>>);
-
-/// A lease whose expiry is being checked, with the [`TrackedLease::id`] from before the check.
-type DueLease = (TrackedLeaseKey, Option<Arc<str>>);
 
 fn mode_of(lease_key: &TrackedLeaseKey) -> HoldMode {
     if lease_key.1.is_some() { HoldMode::Shared } else { HoldMode::Exclusive }
@@ -124,6 +141,8 @@ struct Watcher {
     complete: Option<bool>,
     /// Whether events were dropped and the watcher has not been notified of that yet.
     has_dropped_events: bool,
+    /// Whether the expiry check of a watched lease is long overdue.
+    is_behind: bool,
 }
 
 /// The nodes that have published one lock event so far. The event is emitted once they form a
@@ -151,6 +170,10 @@ impl TrackedLease {
 }
 
 impl Watcher {
+    fn new(scope: LockSelector, events: mpsc::Sender<WatchEvent>, since: Instant) -> Self {
+        Self { scope, events, since, complete: None, has_dropped_events: false, is_behind: false }
+    }
+
     fn send(&mut self, event: &WatchEvent) {
         self.catch_up();
         self.has_dropped_events |= self.events.try_send(event.clone()).is_err();
@@ -159,9 +182,7 @@ impl Watcher {
     /// Notifies the watcher that events were dropped, as soon as its buffer has room.
     fn catch_up(&mut self) {
         if self.has_dropped_events && self.events.capacity() >= 2 {
-            let why = "events were dropped because the client read the watch stream too slowly"
-                .to_owned();
-            let gap_sent = self.events.try_send(WatchEvent::Gap(why)).is_ok();
+            let gap_sent = self.events.try_send(WatchEvent::Gap(GapCause::SlowReader)).is_ok();
 
             // All dropped events precede the gap marker, so the stream can be complete again.
             let complete =
@@ -282,42 +303,6 @@ impl WatchState {
             self.notify(name, &replaced_event(name, HoldMode::Exclusive, ends, now));
         }
     }
-
-    /// Processes the leases that an expiry check has `found` on one name, with their validities.
-    ///
-    /// Only the `due` leases can expire, because another one may have a release event in flight.
-    fn on_expiry_check(
-        &mut self,
-        due: Vec<DueLease>,
-        found: &BTreeMap<TrackedLeaseKey, Duration>,
-        now: Instant,
-    ) {
-        // Postpone the check of every reader, or each would cause another read of all of them.
-        for (lease_key, left) in found.iter().filter(|((_, reader), _)| reader.is_some()) {
-            if let Some(lease) = self.leases.get_mut(lease_key) {
-                *lease = TrackedLease::new(lease.id.take(), now + *left);
-            }
-        }
-
-        for (lease_key, id) in due {
-            // An event can have ended or replaced the lease during the query.
-            let lease = self.leases.get_mut(&lease_key).filter(|lease| lease.id == id);
-            let Some(lease) = lease else { continue };
-
-            match found.get(&lease_key) {
-                Some(left) => *lease = TrackedLease::new(id, now + *left),
-                None if lease.is_gone => {
-                    self.leases.remove(&lease_key);
-                    let (name, _) = &lease_key;
-                    self.notify(name, &WatchEvent::Expired(name.clone(), mode_of(&lease_key)));
-                }
-                None => {
-                    lease.is_gone = true;
-                    lease.check_at = now;
-                }
-            }
-        }
-    }
 }
 
 impl WatchRegistry {
@@ -369,14 +354,7 @@ impl Coordinator {
         let (number, count) = {
             let state = &mut *self.watches.state();
             state.next += 1;
-            let watcher = Watcher {
-                scope,
-                events,
-                since: self.env.now(),
-                complete: None,
-                has_dropped_events: false,
-            };
-            state.watchers.insert(state.next, watcher);
+            state.watchers.insert(state.next, Watcher::new(scope, events, self.env.now()));
             (state.next, state.watchers.len())
         };
 
@@ -417,9 +395,7 @@ impl Coordinator {
             // Partly counted events are lost. The next `review_watches` call restores completeness.
             for watcher in state.watchers.values_mut() {
                 watcher.complete = Some(false);
-                watcher.send(&WatchEvent::Gap(
-                    "events were dropped because too many lock events arrived at once".to_owned(),
-                ));
+                watcher.send(&WatchEvent::Gap(GapCause::TooManyEvents));
             }
         }
 
@@ -463,8 +439,13 @@ impl Coordinator {
                     LockSelector::Prefix(_) => all.clone(),
                 };
 
+                let gap = match unsubscribed {
+                    Some(node) => Some(GapCause::Unsubscribed(node)),
+                    None => watcher.is_behind.then_some(GapCause::LateExpiries),
+                };
+
                 let is_late = now - watcher.since >= SUBSCRIBE_TIMEOUT;
-                match (watcher.complete, unsubscribed) {
+                match (watcher.complete, gap) {
                     (Some(true), None) | (Some(false), Some(_)) => {}
                     (None, Some(_)) if !is_late => {}
                     (_, None) => {
@@ -474,11 +455,9 @@ impl Coordinator {
                             state.pending_scans.push_back(watcher.scope.clone());
                         }
                     }
-                    (_, Some(node)) => {
+                    (_, Some(cause)) => {
                         watcher.complete = Some(false);
-                        watcher.send(&WatchEvent::Gap(format!(
-                            "the proxy is not subscribed to lock events on node {node}"
-                        )));
+                        watcher.send(&WatchEvent::Gap(cause));
                     }
                 }
             }
@@ -599,35 +578,6 @@ impl Coordinator {
         }
         found
     }
-
-    /// Checks whether tracked leases that are past their expiry have ended or were renewed. Called
-    /// periodically.
-    pub(in crate::coordinator) fn check_expiries(self: &Arc<Self>) {
-        let now = self.env.now();
-        let mut to_check: BTreeMap<LockName, Vec<DueLease>> = BTreeMap::new();
-        {
-            let state = &mut *self.watches.state();
-            state.tallies.retain(|_, tally| now - tally.since < TALLY_TIMEOUT);
-
-            let due = state.leases.iter_mut().filter(|(_, lease)| lease.check_at <= now);
-            for (lease_key, lease) in due.take(MAX_EXPIRY_CHECKS) {
-                // Postpone the next check so that it is not repeated while in flight.
-                lease.check_at = now + EXPIRY_RETRY_INTERVAL;
-                let of_name = to_check.entry(lease_key.0.clone()).or_default();
-                of_name.push((lease_key.clone(), lease.id.clone()));
-            }
-        }
-
-        for (name, due) in to_check {
-            let coordinator = self.clone();
-            self.tasks.spawn(async move { coordinator.check_expiry(&name, due).await }.boxed());
-        }
-    }
-
-    async fn check_expiry(&self, name: &LockName, due: Vec<DueLease>) {
-        let Some(found) = self.existing_leases(name).await else { return };
-        self.watches.state().on_expiry_check(due, &BTreeMap::from_iter(found), self.env.now());
-    }
 }
 
 #[cfg(test)]
@@ -642,13 +592,8 @@ mod tests {
     fn slow_reader_receives_a_gap_and_then_a_complete_marker() {
         let (events, mut received) = mpsc::channel(4);
         let scope = LockSelector::Prefix(NamePrefix::new("").unwrap());
-        let mut watcher = Watcher {
-            scope,
-            events,
-            since: Instant::now(),
-            complete: Some(true),
-            has_dropped_events: false,
-        };
+        let mut watcher =
+            Watcher { complete: Some(true), ..Watcher::new(scope, events, Instant::now()) };
         (0..6).for_each(|number| watcher.send(&released(number)));
         (0..4).for_each(|number| assert_eq!(received.try_recv().unwrap(), released(number)));
         watcher.send(&released(6));
@@ -685,13 +630,7 @@ mod tests {
         let (events, mut received) = mpsc::channel(99);
         let (scope, begin) = (LockSelector::Prefix(NamePrefix::new("").unwrap()), Instant::now());
         let mut state = WatchState::default();
-        let watcher = Watcher {
-            scope,
-            events,
-            since: begin,
-            complete: Some(true),
-            has_dropped_events: false,
-        };
+        let watcher = Watcher { complete: Some(true), ..Watcher::new(scope, events, begin) };
         state.watchers.insert(0, watcher);
         if let Some(left) = left {
             state.track_lease(
