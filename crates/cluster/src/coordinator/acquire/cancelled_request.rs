@@ -33,7 +33,7 @@ pub(super) async fn run(coordinator: &Coordinator, spec: &AcquireRequest) -> boo
     let key = AcquireRequest { request_id: Some(request), ..spec.clone() };
     matches!(
         query_slots(coordinator, &key).await,
-        SlotAvailability::Ours(_) | SlotAvailability::Unknown
+        SlotAvailability::Ours(_) | SlotAvailability::NoQuorum(_)
     )
 }
 

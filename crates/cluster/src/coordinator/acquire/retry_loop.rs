@@ -267,7 +267,7 @@ async fn read_during_yield(
 }
 
 /// Records a finished wait in the metrics, the trace and the lock history.
-fn record_wait(
+pub(super) fn record_wait(
     coordinator: &Coordinator,
     spec: &AcquireRequest,
     outcome: &Result<Grant, AcquireError>,

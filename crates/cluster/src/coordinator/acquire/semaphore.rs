@@ -12,7 +12,6 @@ use redlockd_redis::node::Operation;
 
 use super::attempt::{AttemptResult, FanOutOrder, start_attempt};
 use super::context::Acquisition;
-use super::grant::Grant;
 use super::request::{AcquireError, AcquireRequest, request_hash};
 use super::vote_collector::VoteCollector;
 use super::wait_queue::WakeReason;
@@ -58,15 +57,6 @@ pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
 }
 
 impl Acquisition<'_> {
-    /// Reacquires the semaphore slot that an earlier attempt of this request holds, if any. This
-    /// keeps a retry from taking a second slot.
-    pub(super) async fn reclaim_previous_slot(&mut self) -> Option<Grant> {
-        let slots = query_slots(self.coordinator, self.spec).await;
-        let SlotAvailability::Ours(slot) = slots else { return None };
-        let collector = self.start_slot_attempt(slot);
-        self.finish_attempt(&collector).await.ok()
-    }
-
     /// Tries the slots that the nodes report as free, as long as the latest `result` has found its
     /// slot taken. Updates `collector` to that of the last attempt.
     pub(super) async fn try_other_slots(
@@ -92,7 +82,7 @@ impl Acquisition<'_> {
                     *retry_after = ms.map_or(*retry_after, Duration::from_millis);
                     return result;
                 }
-                SlotAvailability::Unknown => return result,
+                SlotAvailability::Split | SlotAvailability::NoQuorum(_) => return result,
             };
 
             *collector = self.start_slot_attempt(slot);
@@ -101,7 +91,7 @@ impl Acquisition<'_> {
         result
     }
 
-    fn start_slot_attempt(&self, slot: u32) -> Arc<VoteCollector> {
+    pub(super) fn start_slot_attempt(&self, slot: u32) -> Arc<VoteCollector> {
         let name = slot_name(&self.spec.name, slot);
         start_attempt(self.coordinator, self.spec, name, FanOutOrder::AllAtOnce)
     }
