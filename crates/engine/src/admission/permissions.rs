@@ -94,14 +94,6 @@ impl NamePatterns {
         let Some((semaphore, slot)) = prefix.rsplit_once('#') else { return false };
         slot.bytes().all(|digit| digit.is_ascii_digit()) && self.covering(semaphore).is_some()
     }
-
-    /// Returns the first pattern that can match the same name as a pattern in `others`.
-    pub fn first_overlap(&self, others: &Self) -> Option<&str> {
-        self.0.iter().map(String::as_str).find(|pattern| match pattern.strip_suffix('*') {
-            Some(stem) => others.overlaps_prefix(stem),
-            None => others.covering(pattern).is_some(),
-        })
-    }
 }
 
 /// The permissions of one client identity.
@@ -215,10 +207,9 @@ mod tests {
         #[test]
         fn patterns_match_a_reference_implementation(
             all in prop::collection::vec("[ab/]{1,3}[*]?", 0..4),
-            others in prop::collection::vec("[ab/]{1,3}[*]?", 0..4),
             names in prop::collection::vec("[ab/]{1,4}", 8),
         ) {
-            let (all, others) = (NamePatterns::new(all).unwrap(), NamePatterns::new(others).unwrap());
+            let all = NamePatterns::new(all).unwrap();
             for name in &names {
                 let covered = all.0.iter().any(|pattern| match pattern.split_once('*') {
                     Some((stem, _)) => name.len() >= stem.len() && name[..stem.len()] == *stem,
@@ -227,9 +218,7 @@ mod tests {
                 prop_assert_eq!(all.covering(name).is_some(), covered);
                 // Every prefix of a matching name overlaps the patterns.
                 prop_assert!(!covered || (0..=name.len()).all(|end| all.overlaps_prefix(&name[..end])));
-                prop_assert!(!covered || others.covering(name).is_none() || all.first_overlap(&others).is_some());
             }
-            prop_assert_eq!(all.first_overlap(&others).is_some(), others.first_overlap(&all).is_some());
         }
     }
 }
