@@ -9,7 +9,7 @@ use redlockd_engine::voting::reply::Reply;
 use super::acquire_transaction::{self, AcquireResult, AcquireTransaction, bucket_of};
 use super::{
     LuaOperationIndex, MEMBERSHIP_CHANGED, MembershipSnapshot, PipelinePlanner, RoundTripCommands,
-    STATE_READS, ScriptEvalMode, has_other_identity, is_plain_set,
+    ScriptEvalMode, has_other_identity, is_plain_set,
 };
 use crate::node::reserved_keys::RECORD_KEY;
 use crate::node::wire::resp::{self, RespReply, RespValue};
@@ -64,7 +64,7 @@ impl<'a> BatchProgress<'a> {
     /// Zero means that the batch is finished. The round trip gets a new sequence number.
     pub(super) fn start_round_trip(&mut self) -> usize {
         self.sequence = self.planner.round_trips.fetch_add(1, Ordering::Relaxed);
-        self.round_trip.commands(self.batch)
+        self.round_trip.commands(self.batch, self.planner.is_lock_node)
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
@@ -104,7 +104,9 @@ impl<'a> BatchProgress<'a> {
                 resp::write_command(out, &["GET", RECORD_KEY]);
             }
             resp::write_command(out, &["TIME"]);
-            resp::write_command(out, &["PUBSUB", "NUMSUB", WATCHERS, WAITERS]);
+            if self.planner.is_lock_node {
+                resp::write_command(out, &["PUBSUB", "NUMSUB", WATCHERS, WAITERS]);
+            }
         }
         for _ in &self.round_trip.info_ops {
             resp::write_command(out, &["INFO"]);
@@ -197,11 +199,10 @@ impl<'a> BatchProgress<'a> {
         }
 
         if round_trip.reads_state {
-            self.process_state([
-                next_reply(&mut answers),
-                next_reply(&mut answers),
-                next_reply(&mut answers),
-            ])?;
+            self.process_state(next_reply(&mut answers), next_reply(&mut answers))?;
+            if self.planner.is_lock_node {
+                self.process_listeners(&next_reply(&mut answers));
+            }
             // Watchers have subscribed since the last call, possibly before the SETs ran.
             if self.planner.has_watchers.load(Ordering::Relaxed) {
                 for index in round_trip.sets {
@@ -398,10 +399,7 @@ impl<'a> BatchProgress<'a> {
         }
     }
 
-    fn process_state(
-        &mut self,
-        [heads, time, listeners]: [RespReply; STATE_READS],
-    ) -> Result<(), ConnectionError> {
+    fn process_state(&mut self, heads: RespReply, time: RespReply) -> Result<(), ConnectionError> {
         let (record, block) = match heads {
             Ok(RespValue::List(heads)) => (stored_text(heads.first()), stored_text(heads.get(1))),
             Ok(_) => Default::default(),
@@ -417,15 +415,12 @@ impl<'a> BatchProgress<'a> {
         let time = time.ok_or_else(|| {
             ConnectionError::Server("the node's reply to TIME is malformed".into())
         })?;
-        self.record_snapshot(MembershipSnapshot {
-            round_trip: self.sequence,
-            record,
-            block,
-            time,
-        })?;
+        self.record_snapshot(MembershipSnapshot { round_trip: self.sequence, record, block, time })
+    }
 
+    fn process_listeners(&self, listeners: &RespReply) {
         // As in `listeners.lua`: without PUBSUB permission, assume waiters and watchers.
-        let (has_watchers, has_waiters) = match &listeners {
+        let (has_watchers, has_waiters) = match listeners {
             Ok(RespValue::List(list)) => match list[..] {
                 [_, RespValue::Integer(watchers), _, RespValue::Integer(waiters)] => {
                     (watchers > 0, waiters > 0)
@@ -436,7 +431,6 @@ impl<'a> BatchProgress<'a> {
         };
         self.planner.has_watchers.store(has_watchers, Ordering::Relaxed);
         self.planner.has_waiters.store(has_waiters, Ordering::Relaxed);
-        Ok(())
     }
 
     /// Stores the latest reading of the node's membership data and clock. Fails if the node lost

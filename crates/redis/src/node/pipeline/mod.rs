@@ -462,18 +462,15 @@ struct RoundTripCommands {
     info_ops: Vec<usize>,
 }
 
-/// The number of Redis commands needed to read a node's state: `MGET` (or `GET`), `TIME` and
-/// `PUBSUB NUMSUB`.
-const STATE_READS: usize = 3;
-
 impl RoundTripCommands {
-    fn commands(&self, batch: &[&Operation]) -> usize {
+    fn commands(&self, batch: &[&Operation], is_lock_node: bool) -> usize {
         let sets = if let Some(transaction) = self.transaction {
             transaction.command_count(&batch[self.sets.clone()])
         } else {
             self.sets.len()
         };
-        let state_reads = if self.reads_state { STATE_READS } else { 0 };
+        // `MGET` or `GET`, and `TIME`. The counter server publishes nothing, so it gets no `PUBSUB`.
+        let state_reads = if self.reads_state { 2 + usize::from(is_lock_node) } else { 0 };
         self.free.len()
             + sets
             + usize::from(self.script.is_some())

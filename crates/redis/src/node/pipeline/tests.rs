@@ -147,6 +147,18 @@ fn round_trip(parts: &[&str]) -> &'static str {
     parts.concat().leak()
 }
 
+/// The counter server's documented ACL allows neither `MGET` nor `PUBSUB`.
+#[test]
+fn the_counter_server_is_not_asked_for_its_subscribers() {
+    let planner = PipelinePlanner { is_lock_node: false, ..planner_after(None) };
+    let probe = Operation::Replication { key: RECORD_KEY.into() };
+    let (time, info) = ("*2\r\n$1\r\n7\r\n$1\r\n0\r\n", "$0\r\n\r\n");
+
+    let (replies, sent) = call(&planner, &[probe], &[round_trip(&["$-1\r\n", time, info])]);
+    assert_eq!(sent, ["GET TIME INFO"]);
+    assert_eq!(replies.unwrap().time.micros, 7_000_000);
+}
+
 #[test]
 fn plain_acquires_and_releases_take_one_round_trip_without_the_batch_script() {
     let all = [release("a"), release("b"), acquire("c"), acquire("d")];
