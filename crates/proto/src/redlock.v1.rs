@@ -245,9 +245,13 @@ pub struct RenewRequest {
     /// Lock ID from `Granted.lock_id`.
     #[prost(string, tag = "1")]
     pub lock_id: ::prost::alloc::string::String,
-    /// New TTL, counted from now, with the minimum and default of `AcquireRequest.ttl`. A TTL above the
-    /// maximum is shortened to it, so schedule the next renewal from `Renewed.validity`. A TTL shorter
-    /// than the remaining time returns a shorter validity, but does not make the keys expire earlier.
+    /// New TTL, counted from now: at least 10 ms. Default: the TTL of the grant or the proxy's
+    /// `limits.default_ttl`, whichever is longer. Before version 0.3.0, a lock ID has no TTL, and a
+    /// proxy uses `limits.default_ttl`.
+    ///
+    /// A TTL above the maximum is shortened to it, so schedule the next renewal from
+    /// `Renewed.validity`. A TTL shorter than the remaining time returns a shorter validity, but does
+    /// not make the keys expire earlier.
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// Whether to downgrade the exclusive lock to a shared lock. The downgrade is permanent, and no
@@ -905,9 +909,8 @@ pub struct SessionOpen {
     /// `SessionOpened.resumed`. Default: a new session.
     #[prost(string, tag = "3")]
     pub session_id: ::prost::alloc::string::String,
-    /// Whether only SessionClose releases the leases, and a half-closed stream counts as broken. Set it
-    /// behind a load balancer: HAProxy half-closes the stream of a client whose connection has failed.
-    /// Default: false.
+    /// Ignored. Set it while a proxy before version 0.3.0 may serve the session, because such a proxy
+    /// otherwise releases the leases of a half-closed stream.
     #[prost(bool, tag = "4")]
     pub explicit_close: bool,
 }
@@ -1380,8 +1383,8 @@ pub enum WatchEventKind {
     /// from all nodes, and again at the end of each gap.
     Complete = 1,
     /// Events may be missing, including earlier ones, until the next WATCH_EVENT_KIND_COMPLETE.
-    /// `detail` gives the cause: the proxy is not receiving events from a node, or events were read
-    /// too slowly.
+    /// `detail` gives the cause: the proxy is not receiving events from a node, its expiry checks are
+    /// over 5 seconds late, or events were read too slowly.
     Gap = 2,
     /// A quorum of nodes stored a new lease. If the client rejects the grant or it arrives too late, a
     /// release follows.
@@ -1577,8 +1580,9 @@ pub mod lock_service_client {
         /// Without a `request_id`, a retry after a lost response finds the lock held until its TTL
         /// expires. An automatic retry does not raise `attempt`: see `Contended.held_by_same_request`.
         ///
-        /// A cancelled call leaves no lock behind, unless the complete response was already on the
-        /// network. In that case the lease expires after its TTL.
+        /// A call that is cancelled or times out can leave the lock held, if the proxy has already sent
+        /// the grant. That includes a grant that the client or a load balancer has received but not read.
+        /// The lease then expires after its TTL. To free it sooner, retry with `abandon`.
         pub async fn acquire(
             &mut self,
             request: impl tonic::IntoRequest<super::AcquireRequest>,
@@ -1770,10 +1774,10 @@ pub mod lock_service_client {
         /// sixth of their shortest TTL, using SessionKeepAlive if it has nothing else to send. The proxy
         /// does not extend a lease beyond one TTL after the last message it received.
         ///
-        /// Closing: SessionClose, or half-closing the stream, releases all leases immediately. A broken
-        /// stream (a reset, a cancelled call or a lost connection) releases nothing, because the client
-        /// may still rely on its leases. They expire after their TTL, unless SessionOpen selected another
-        /// behavior. SessionAdopt moves them to a session at any proxy.
+        /// Closing: SessionClose releases all leases immediately. Send it, and read the stream to its end.
+        /// A broken stream (a half-close, a reset, a cancelled call or a lost connection) releases nothing,
+        /// because the client may still rely on its leases. They expire after their TTL, unless SessionOpen
+        /// selected another behavior. SessionAdopt moves them to a session at any proxy.
         ///
         /// Shutdown: the proxy sends SessionDraining and keeps renewing for up to `drain_timeout`. A
         /// session without leases ends at that point with UNAVAILABLE.
@@ -1830,8 +1834,9 @@ pub mod lock_service_server {
         /// Without a `request_id`, a retry after a lost response finds the lock held until its TTL
         /// expires. An automatic retry does not raise `attempt`: see `Contended.held_by_same_request`.
         ///
-        /// A cancelled call leaves no lock behind, unless the complete response was already on the
-        /// network. In that case the lease expires after its TTL.
+        /// A call that is cancelled or times out can leave the lock held, if the proxy has already sent
+        /// the grant. That includes a grant that the client or a load balancer has received but not read.
+        /// The lease then expires after its TTL. To free it sooner, retry with `abandon`.
         async fn acquire(
             &self,
             request: tonic::Request<super::AcquireRequest>,
@@ -1907,10 +1912,10 @@ pub mod lock_service_server {
         /// sixth of their shortest TTL, using SessionKeepAlive if it has nothing else to send. The proxy
         /// does not extend a lease beyond one TTL after the last message it received.
         ///
-        /// Closing: SessionClose, or half-closing the stream, releases all leases immediately. A broken
-        /// stream (a reset, a cancelled call or a lost connection) releases nothing, because the client
-        /// may still rely on its leases. They expire after their TTL, unless SessionOpen selected another
-        /// behavior. SessionAdopt moves them to a session at any proxy.
+        /// Closing: SessionClose releases all leases immediately. Send it, and read the stream to its end.
+        /// A broken stream (a half-close, a reset, a cancelled call or a lost connection) releases nothing,
+        /// because the client may still rely on its leases. They expire after their TTL, unless SessionOpen
+        /// selected another behavior. SessionAdopt moves them to a session at any proxy.
         ///
         /// Shutdown: the proxy sends SessionDraining and keeps renewing for up to `drain_timeout`. A
         /// session without leases ends at that point with UNAVAILABLE.
