@@ -1,22 +1,29 @@
 # Static checks
 
 TYPED_SCRIPTS := tests/deployment/{kubernetes,production,steady,systemd}/run tests/external/{browser,frameworks/java}/run
-LINTED_PYTHON := tools tests/{compatibility,harness,tools} tests/deployment/{compose/run,network,operations} \
-  tests/external/{browser,parity,services} $(TYPED_SCRIPTS)
+LINTED_PYTHON := examples/python tools tests/{compatibility,harness,tools} \
+  tests/deployment/{compose/run,network,operations,stubs} tests/external/{browser,parity,services} $(TYPED_SCRIPTS)
 MYPY := MYPYPATH=tests:tests/external/browser:clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools
 
-## lint-scripts: Lint the Python code in tools/ and tests/, the Lua files and the shell scripts
+## lint-scripts: Lint the Python code in examples/, tools/ and tests/, the Lua files and the shell scripts
 # mypy accepts only one script named `run` at a time. tools/cross-check splits its lists into words on purpose.
-lint-scripts: $(VENV)/ready
+lint-scripts: target/stubs/lock_pb2.py
 	@tools/need luacheck=lua-check shellcheck=shellcheck
 	$(VENV)/bin/ruff format --no-cache --check $(LINTED_PYTHON)
 	$(VENV)/bin/ruff check --no-cache $(LINTED_PYTHON)
 	$(MYPY) tools/*.py
-	$(MYPY) --exclude test_services tests/{compatibility,harness} tests/deployment/{network,operations} tests/external/{parity,services}
+	$(MYPY) --exclude test_services tests/{compatibility,harness} tests/deployment/{network,operations,stubs} tests/external/{parity,services}
+	MYPYPATH=target/stubs $(VENV)/bin/mypy --strict --cache-dir target/mypy-stubs \
+	  --config-file examples/python/mypy.ini examples/python/{locks,worker}.py
 	for script in $(TYPED_SCRIPTS); do $(MYPY) $$script || exit 1; done
 	find . \( -name .git -o -name node_modules -o -name target \) -prune -o -name '*.lua' -exec luacheck --no-color {} +
-	shellcheck .ci/run tools/install-promtool-3 tools/need tools/run-{checks,ignored,listed,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
+	shellcheck .ci/run examples/go/generate tools/install-promtool-3 tools/need tools/run-{checks,ignored,listed,suites} tools/rustc-quick-tests tests/external/services/install-redis-6.0
 	shellcheck --exclude SC2046,SC2086 tools/cross-check
+
+# The modules that examples/python imports.
+target/stubs/lock_pb2.py: proto/redlock/v1/lock.proto $(VENV)/ready
+	@mkdir -p $(@D)
+	$(VENV)/bin/python -m grpc_tools.protoc -I $(<D) --python_out=$(@D) --pyi_out=$(@D) --grpc_python_out=$(@D) $(<F)
 
 ## deny: Check the dependencies' licences and sources, and the banned crates
 deny: $(DENY)

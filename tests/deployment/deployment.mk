@@ -6,10 +6,10 @@ test-compose:
 	tests/deployment/compose/run $(BUILT)/redlockd
 
 ## test-production: Run docs/production.md as written, on real servers
-test-production:
-	@tools/need openssl=openssl redis-server=redis-server redis-cli=redis-tools
+test-production: $(VENV)/ready
+	@tools/need openssl=openssl prometheus=prometheus redis-server=redis-server redis-cli=redis-tools
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
-	tests/deployment/production/run $(BUILT)/redlockd
+	$(VENV)/bin/python -B tests/deployment/production/run $(BUILT)/redlockd
 
 ## test-systemd: Run a proxy under the system call filter of the systemd unit
 test-systemd:
@@ -39,6 +39,15 @@ test-operations: $(VENV)/ready target/helm/ready
 	$(OPERATIONS) discover --start-directory tests/deployment/operations --top-level-directory tests/deployment
 	RUST_DRIVER=$$($(BUILD_RUST_DRIVER)) $(DEPLOYMENT_PYTHON) -m network
 
+## test-stubs: Lint the Go helper, and test the helpers in examples/ for Python and Go through faults
+test-stubs: target/stubs/lock_pb2.py
+	@tools/need openssl=openssl redis-server=redis-server
+	source clients/go/environment && cd examples/go && \
+	  PROTOC='../../$(VENV)/bin/python -m grpc_tools.protoc' ./generate && \
+	  gofmt -d . && go vet ./... && go build -o ../../target/stubs/worker .
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	$(OPERATIONS) stubs.test_workers
+
 ## test-steady: Check that a few seconds of cycles of every lock type leave no keys behind
 test-steady: need-redis
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
@@ -53,4 +62,4 @@ test-packages:
 	DPKG_DEB_COMPRESSOR_TYPE=none tools/deb $(BUILT)/redlockd target/deb/test
 	tests/deployment/packages/run target/deb/test/redlockd_*.deb
 
-.PHONY: test-compose test-production test-systemd test-kubernetes test-operations test-steady test-packages
+.PHONY: test-compose test-production test-systemd test-kubernetes test-operations test-stubs test-steady test-packages

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-import grpc  # type: ignore[import-untyped]
+import grpc
 
 from harness import code_block
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 from unittest import mock
 
-import grpc  # type: ignore[import-untyped]
+import grpc
 import redlockd
 
 from harness import LOCALHOST, REPO, Proxy, Relay, Sandbox, code_block, require, run, start_thread, wait_until

@@ -7,7 +7,7 @@ import shutil
 import signal
 from queue import SimpleQueue
 
-import grpc  # type: ignore[import-untyped]
+import grpc
 from network.deployment import NGINX_CONFIG
 
 from harness import (

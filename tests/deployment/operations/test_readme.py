@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -73,16 +74,20 @@ class Readme(SandboxTest):
         self.assertEqual(len(proxy.values("redlock_node_up")), len(servers))
         addresses = {"127.0.0.1:50051": proxy.address, "127.0.0.1:9464": proxy.status_url.removeprefix("http://")}
 
-        generation, program = code_blocks("Call it with gRPC")
+        commands, program = code_blocks("Call it with gRPC")
         (self.directory / "proto").symlink_to(REPO / "proto")
-        (self.directory / "program.py").write_text(localize(program, addresses))
-        # The virtual environment already has the package.
-        self.shell("pip() { :; }\n" + generation)
-        self.assertRegex(self.shell("python program.py"), r"^working with token [1-9]\d*$")
-        self.assertIn("free", proxy.call("Get", name="orders/45"))
+        examples = self.directory / "examples/python"
+        shutil.copytree(REPO / "examples/python", examples)
+        (examples / "program.py").write_text(localize(program, addresses))
+        # This test's virtual environment replaces the one that the first line creates.
+        _, commands = commands.split("pip install grpcio-tools\n")
+        output = self.shell(f"export REDLOCKD_SERVER={proxy.url}\n{commands.strip()} --steps 1")
+        self.assertRegex(output, r"^step 1 of 1 with fencing token [1-9]\d*\ndone$")
+        self.assertRegex(self.shell("python examples/python/program.py"), r"^working with token [1-9]\d*$")
+        self.assertIn("free", proxy.call("Get", name="orders/46"))
 
         (scrape,) = code_blocks("Scrape it")
-        self.assertIn('outcome="granted"} 1\n', self.shell(localize(scrape, addresses)))
+        self.assertIn('outcome="granted"} 2\n', self.shell(localize(scrape, addresses)))
 
         self.assert_load_test_passes("--server", addresses)
 

@@ -175,39 +175,6 @@ async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn python_example_runs_and_leaves_no_keys() {
-    if !toolchains::has_venv() {
-        return;
-    }
-
-    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
-
-    let mut command = tokio::process::Command::new(toolchains::VENV_PYTHON);
-    command
-        .arg(root().join("examples/python/locks.py"))
-        .arg(proxy.url().replace("http://", ""))
-        .kill_on_drop(true);
-    let output =
-        tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("an end").unwrap();
-
-    let stdout = String::from_utf8(output.stdout).unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{stdout}{stderr}");
-
-    let lines: Vec<&str> = stdout.lines().collect();
-    let token = |line: &str| -> u64 { line.split([' ', ',']).nth(2).unwrap().parse().unwrap() };
-    assert!(lines[0].ends_with(", valid"), "{stdout}");
-    assert!(token(lines[0]) > 0, "{stdout}");
-    assert_eq!(lines[1], "call: RELEASE_OUTCOME_RELEASED");
-    assert!(token(lines[2]) > 0, "{stdout}");
-    assert_eq!(lines[3], "session: others find it contended");
-    assert_eq!(lines[4], "session: released True");
-
-    cluster.wait_for_no_keys().await;
-}
-
-#[tokio::test]
-#[ignore = "slow"]
 async fn the_documented_grpcio_channel_avoids_a_proxy_without_a_quorum() {
     if !toolchains::has_venv() {
         return;
