@@ -8,7 +8,7 @@
 include tools/settings.mk
 include tools/programs.mk
 
-## run: Start five Redis nodes, a counter and a proxy (ARGS='--nodes 3')
+## run: Start three Redis nodes, a counter server and a proxy (ARGS='--nodes 5')
 run:
 	@tools/need $(REDIS_OR_VALKEY)
 	$(CARGO_BUILD) $(QUICK_FEATURES) --bin redlockd

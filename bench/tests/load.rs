@@ -179,7 +179,7 @@ fn default_targets_are_compared() {
     let pairs: u64 = results.rows.iter().map(|row| row.pairs).sum();
     let checks = &results.checks;
     assert!(checks.grants > pairs && checks.tokens > 0, "{checks:?}");
-    assert_eq!((checks.names, checks.sweeps, checks.servers_swept), (6 * (2 + 4), 2, 10));
+    assert_eq!((checks.names, checks.sweeps, checks.servers_swept), (6 * (2 + 4), 2, 6));
     assert!(
         results.timelines.len() == 12
             && results.timelines.iter().all(|timeline| timeline.samples.len() >= 2)
@@ -230,8 +230,8 @@ fn fault_results_cover_each_phase() {
     }
     assert_eq!(
         (results.faults.len(), results.checks.servers_swept),
-        (2, 8),
-        "each target should have its own cluster with four of five nodes surviving"
+        (2, 4),
+        "each target should have its own cluster with two of three nodes surviving"
     );
 }
 

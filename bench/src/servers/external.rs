@@ -23,7 +23,7 @@ pub struct ExternalServerArgs {
     pub server: Vec<String>,
     #[command(flatten)]
     credentials: CredentialOptions,
-    /// Use these Redis lock nodes (redis://, rediss:// or redis+unix://) instead of five temporary
+    /// Use these Redis lock nodes (redis://, rediss:// or redis+unix://) instead of temporary
     /// ones. Without --server, a temporary proxy is started for them. With --server, list that
     /// proxy's nodes to collect Redis statistics and check for leftover keys. Pass their password
     /// and TLS files after `--`, as flags of `redlockd serve`

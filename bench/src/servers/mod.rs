@@ -53,8 +53,8 @@ use redis_cluster::BenchCluster;
 use redis_cluster::local::{ClusterLayout, LocalCluster};
 use survey::{NodeLocation, Survey};
 
-/// The default number of Redis lock nodes.
-pub const DEFAULT_NODE_COUNT: u8 = 5;
+/// The number of Redis lock nodes that `load` starts by default.
+pub const DEFAULT_NODE_COUNT: u8 = 3;
 
 /// The maximum time to wait for a server to become ready.
 pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -124,10 +124,9 @@ pub struct ClusterSize {
     pub proxies: usize,
 }
 
-impl Default for ClusterSize {
-    fn default() -> Self {
-        Self { nodes: DEFAULT_NODE_COUNT, proxies: 1 }
-    }
+impl ClusterSize {
+    /// The size for which the goals of `suite` and the layouts of `contended` are defined.
+    pub const REFERENCE: Self = Self { nodes: 5, proxies: 1 };
 }
 
 /// The number of nodes that were checked for leftover keys, and of the keys found.

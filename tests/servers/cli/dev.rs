@@ -201,9 +201,9 @@ async fn list_nodes_reports_an_unoptimized_build() {
 }
 
 #[tokio::test]
-async fn five_nodes_are_the_default_and_one_may_die() {
-    let mut dev = DevProcess::start(&[]);
-    assert_eq!(dev.nodes().len(), 5);
+async fn three_nodes_and_a_counter_server_are_the_default_and_a_node_may_die() {
+    let mut dev = DevProcess::start(&PATIENT);
+    assert_eq!((dev.nodes().len(), dev.servers.len()), (3, 4));
     let first = dev.run(&["acquire", "orders/42", "--ttl", "2m", "--wait", "1m"]);
     assert_eq!(first.code, DONE, "{}", first.stderr);
 

@@ -41,7 +41,7 @@ pub struct ClusterArgs {
     )]
     cluster: Option<Option<String>>,
     /// Number of replicas in each shard of the temporary cluster; 0 is comparable to
-    /// `--start-nodes 3 --quorum-counter` [default: 1]
+    /// `--quorum-counter` [default: 1]
     #[arg(
         long,
         value_name = "COUNT",

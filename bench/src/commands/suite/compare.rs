@@ -6,9 +6,9 @@ use crate::Error;
 use crate::driver::aggregate::{cpu_costs, ratio, throughput_ratio};
 use crate::driver::runner::TargetRun;
 use crate::driver::window::WindowResult;
-use crate::servers::BenchServers;
 use crate::servers::etcd::EtcdServer;
 use crate::servers::process_stats::ServerProcess;
+use crate::servers::{BenchServers, ClusterSize};
 use crate::targets::BenchTarget;
 
 const TARGETS: [BenchTarget; 7] = [
@@ -24,7 +24,7 @@ const TARGETS: [BenchTarget; 7] = [
 /// Compares the targets at each configured client count and records the related goals.
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let args = suite.args;
-    let servers = &BenchServers::start(&args.servers, Default::default())?;
+    let servers = &BenchServers::start(&args.servers, ClusterSize::REFERENCE)?;
     servers.wait_until_ready().await?;
     memory::measure_idle(suite, servers).await;
 

@@ -69,9 +69,9 @@ enum SuiteBenchmark {
 
 /// Run the benchmark suite and compare the results with the project's performance goals
 ///
-/// The command starts temporary servers on loopback. The exit code is 1 after a safety violation,
-/// or if a request fails. A missed performance goal is reported but does not
-/// affect the exit code.
+/// The command starts temporary servers on loopback, with five nodes unless a goal names another
+/// number. The exit code is 1 after a safety violation, or if a request fails. A missed performance
+/// goal is reported but does not affect the exit code.
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
     /// Run the long benchmarks (held, leases, sessions, waiters, nodes, proxies) instead of the

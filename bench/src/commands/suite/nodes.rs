@@ -7,7 +7,7 @@ use crate::driver::aggregate::{cpu_us_per_pair, proxy_us_per_pair};
 use crate::driver::runner::TargetRun;
 use crate::driver::window::WindowResult;
 use crate::servers::process_stats::ServerProcess;
-use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT};
+use crate::servers::{BenchServers, ClusterSize};
 use crate::stats::spread;
 use crate::targets::BenchTarget;
 
@@ -45,9 +45,8 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     }
 
     // Run rslock as a reference for the current speed of the machine.
-    for servers in
-        clusters.iter().filter(|servers| servers.urls().len() == usize::from(DEFAULT_NODE_COUNT))
-    {
+    let reference_nodes = usize::from(ClusterSize::REFERENCE.nodes);
+    for servers in clusters.iter().filter(|servers| servers.node_count() == reference_nodes) {
         runs.push(suite.bench.prepare_target(BenchTarget::Rslock, servers, CLIENTS).await?);
     }
 

@@ -8,7 +8,7 @@ use super::{CLIENTS, SuiteRunner};
 use crate::Error;
 use crate::driver::aggregate::{cpu_costs, ratio, throughput_ratio};
 use crate::rpc_client::H2Client;
-use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT};
+use crate::servers::{BenchServers, ClusterSize};
 use crate::targets::client::{LockClient, LockOptions};
 use crate::targets::{BenchTarget, unary};
 
@@ -21,7 +21,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let mut clusters = Vec::new();
     for (proxies, waiters) in [(1, 0), (PROXIES, 0), (PROXIES, 1)] {
         let servers =
-            BenchServers::start(&args, ClusterSize { nodes: DEFAULT_NODE_COUNT, proxies })?;
+            BenchServers::start(&args, ClusterSize { proxies, ..ClusterSize::REFERENCE })?;
         servers.wait_until_ready().await?;
         clusters.push((servers, waiters));
     }

@@ -6,8 +6,8 @@ use crate::Error;
 use crate::driver::aggregate::throughput_ratio;
 use crate::driver::lock_names::NameDistribution;
 use crate::driver::window::WindowResult;
-use crate::servers::BenchServers;
 use crate::servers::redis_admin::RedisCounters;
+use crate::servers::{BenchServers, ClusterSize};
 use crate::stats::spread;
 use crate::targets::BenchTarget;
 
@@ -15,7 +15,7 @@ use crate::targets::BenchTarget;
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let mut args = suite.args.servers.clone();
     args.quorum_counter = true;
-    let servers = BenchServers::start(&args, Default::default())?;
+    let servers = BenchServers::start(&args, ClusterSize::REFERENCE)?;
     servers.wait_until_ready().await?;
 
     let usual_names = suite.bench.settings.names;

@@ -136,6 +136,10 @@ fn another_setup_gets_its_own_bar() {
     results.rows[0].setup.held = 1000;
     with_body(&results, |body| {
         let labels = body.descendants().filter(|node| node.tag_name().name() == "text");
-        assert!(labels.filter_map(|node| node.text()).any(|it| it.contains("(1000 held locks)")));
+        assert!(
+            labels
+                .filter_map(|node| node.text())
+                .any(|it| it.contains("(5 nodes, 1000 held locks)"))
+        );
     });
 }
