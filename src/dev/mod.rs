@@ -1,5 +1,6 @@
 //! Starts real Redis servers for `redlockd dev`, as child processes on free loopback ports.
 
+use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -23,6 +24,9 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Another process can take a free port before the server binds it.
 const MAX_PORT_ATTEMPTS: usize = 10;
+
+/// Maximum number of lines that an error quotes from each output of a server.
+const MAX_QUOTED_LINES: usize = 5;
 
 /// An error that prevented the development servers from starting.
 #[derive(Debug, thiserror::Error)]
@@ -158,13 +162,23 @@ fn start_server(
         }
     }
 
-    let log = std::fs::read_to_string(home.join("log")).unwrap_or_default();
-    let last = log
-        .lines()
-        .rev()
-        .find(|line| !line.trim().is_empty())
-        .unwrap_or("the Redis server's log file is empty");
-    Err(failed(format!("{} failed to start: {last}", program.display())))
+    Err(failed(format!("{} failed to start{}", program.display(), quote_output(&home))))
+}
+
+/// Returns the last lines of a server's log and standard error, as the end of an error message.
+///
+/// A server reports an invalid configuration on standard error, before it opens its log.
+fn quote_output(home: &Path) -> String {
+    let mut quoted = String::new();
+    for name in ["log", "stderr"] {
+        let text = std::fs::read_to_string(home.join(name)).unwrap_or_default();
+        let lines = Vec::from_iter(text.lines().filter(|line| !line.trim().is_empty()));
+        for line in &lines[lines.len().saturating_sub(MAX_QUOTED_LINES)..] {
+            quoted += &format!("\n  {name}: {line}");
+        }
+    }
+
+    if quoted.is_empty() { ", and printed nothing".to_owned() } else { format!(":{quoted}") }
 }
 
 fn free_address() -> Result<SocketAddr, DevError> {
@@ -181,8 +195,12 @@ fn spawn(
     address: SocketAddr,
     options: Vec<String>,
 ) -> Result<Server, DevError> {
+    let stderr = File::create(home.join("stderr"))
+        .map_err(|error| failed(format!("cannot create a file in {}: {error}", home.display())))?;
+
     let mut command = Command::new(program);
     command
+        // The bus of a cluster member listens on this address too.
         .args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()])
         .args(["--maxmemory-policy", "noeviction", "--daemonize", "no"])
         .arg("--dir")
@@ -191,7 +209,7 @@ fn spawn(
         .arg(home.join("log"))
         .args(&options)
         .stdout(Stdio::null())
-        .stderr(Stdio::null());
+        .stderr(stderr);
 
     let child =
         ChildGuard::spawn_server(&mut command).map_err(|error| failed(error.to_string()))?;

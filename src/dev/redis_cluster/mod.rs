@@ -13,6 +13,10 @@ use super::{
 };
 
 mod faults;
+mod version;
+
+pub use version::plain_bus_options;
+use version::{OLDEST_REDIS, redis_version};
 
 /// Timeout for the Redis Cluster to reach an expected state, for example after a failover.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,10 +78,10 @@ fn slot_range(text: &str) -> Option<RangeInclusive<u16>> {
     Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
-/// Returns [`MEMBER_OPTIONS`] and a free port for the cluster bus.
-fn member_options() -> Result<Vec<String>, DevError> {
+/// Returns [`MEMBER_OPTIONS`], `bus_options` and a free port for the cluster bus.
+fn member_options(bus_options: &[&str]) -> Result<Vec<String>, DevError> {
     let bus = ["--cluster-port".to_owned(), free_address()?.port().to_string()];
-    let common = MEMBER_OPTIONS.into_iter().flatten().map(str::to_owned);
+    let common = MEMBER_OPTIONS.as_flattened().iter().chain(bus_options).map(ToString::to_string);
     Ok(common.chain(bus).collect())
 }
 
@@ -93,18 +97,26 @@ impl RedisCluster {
         options: impl Fn(usize) -> Vec<String>,
     ) -> Result<Self, DevError> {
         let program = find_program(program)?;
+        if let Some((major, minor)) = redis_version(&program)
+            && (major, minor) < OLDEST_REDIS
+        {
+            return Err(failed(format!(
+                "{} is Redis {major}.{minor}, but a cluster needs Redis 7.0 or newer, or Valkey; \
+                 select one with --redis-server",
+                program.display()
+            )));
+        }
+
+        let bus_options = plain_bus_options(&program);
         let directory = TempDirectory::create(&std::env::temp_dir(), "redlockd-dev")
             .map_err(|error| failed(error.to_string()))?;
 
         let mut nodes = Vec::new();
         for index in 0..shards * (1 + replicas) {
             let name = format!("member-{}", index + 1);
-            let started = start_server(&program, directory.path(), &name, &|| {
-                Ok([member_options()?, options(index)].concat())
-            });
-            let server = started
-                .map_err(|error| failed(format!("{error} (a cluster needs Redis 7.0 or newer)")))?;
-            nodes.push(server);
+            nodes.push(start_server(&program, directory.path(), &name, &|| {
+                Ok([member_options(bus_options)?, options(index)].concat())
+            })?);
         }
 
         let servers = Cluster { nodes, fence: None, _directory: directory };

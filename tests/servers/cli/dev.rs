@@ -306,10 +306,14 @@ async fn missing_redis_binary_error_explains_how_to_install_it() {
 
 /// Creates `directory/valkey-server`, which starts the installed server with further `options`.
 fn install_as_valkey(directory: &Path, options: &str) -> PathBuf {
+    install_script(directory, &format!("exec {} \"$@\" {options}", redis_server_program()))
+}
+
+/// Creates `directory/valkey-server` as a shell script with the given `commands`.
+fn install_script(directory: &Path, commands: &str) -> PathBuf {
     let program = directory.join("valkey-server");
     let path = std::env::var("PATH").unwrap();
-    let server = redis_server_program();
-    let script = format!("#!/bin/sh\nPATH='{path}'\nexec {server} \"$@\" {options}\n");
+    let script = format!("#!/bin/sh\nPATH='{path}'\n{commands}\n");
 
     // A child of another test could inherit an open file, which could then not be executed.
     let mut writer = Command::new("sh");
@@ -330,6 +334,41 @@ fn valkey_is_used_if_redis_is_not_installed() {
 
     let mut lines = BufReader::new(process.stdout()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.starts_with("listening on")));
+}
+
+#[test]
+fn a_failed_server_is_quoted() {
+    let temporary = tempfile::tempdir().unwrap();
+    let program = install_as_valkey(temporary.path(), "--maxmemory plenty");
+
+    let output = dev(temporary.path()).arg("--redis-server").arg(program).output().unwrap();
+    assert_failed(&output.into(), UNAVAILABLE, &["failed to start", "stderr: ", "plenty"]);
+}
+
+#[test]
+fn cluster_members_get_the_options_of_their_version() {
+    let error_of = |banner: &str| {
+        let temporary = tempfile::tempdir().unwrap();
+        let commands =
+            format!(r#"if [ "$1" = --version ]; then echo '{banner}'; else echo "$*" >&2; fi"#);
+        let program = install_script(temporary.path(), &commands);
+
+        let mut command = dev(temporary.path());
+        command.args(["--cluster", "--redis-server"]).arg(program);
+        CommandOutput::from(command.output().unwrap()).stderr
+    };
+
+    for (banner, is_protected) in [
+        ("Redis server v=8.8.0", false),
+        ("Redis server v=8.12.0", true),
+        ("Redis server v=9.0.1", true),
+        ("Valkey server v=9.1.0", false),
+    ] {
+        let error = error_of(banner);
+        assert_contains(&error, &["--bind 127.0.0.1 ", "--cluster-enabled yes"]);
+        assert_eq!(error.contains("--cluster-bus-port-protected-mode no"), is_protected, "{error}");
+    }
+    assert_contains(&error_of("Redis server v=6.2.6"), &["6.2", "7.0", "--redis-server"]);
 }
 
 #[tokio::test]
