@@ -42,7 +42,7 @@ pub(in crate::config) enum InvalidValue {
     HostName(String),
     #[error(
         "entry {number} is invalid; each entry must be an origin such as https://app.example.com \
-         or http://localhost:3000, without a user, path or `*`"
+         or http://localhost:3000, without a user, path or `*`. Separate the entries with commas"
     )]
     WebOrigin { number: usize },
     #[error("{name:?} is not a known safety check; expected one of {}", UNSAFE_FINDINGS.join(", "))]
@@ -57,6 +57,12 @@ pub(in crate::config) enum InvalidValue {
          most 512 bytes, no control characters and no `*` at its end"
     )]
     NamePrefix(String),
+    #[error(
+        "the list has whitespace inside an entry, a semicolon, brackets or quotes; separate the \
+         prefixes with commas only, as in jobs/,orders/. Put a prefix that contains such a \
+         character in the configuration file"
+    )]
+    PrefixListSyntax,
     #[error("the list has {0} prefixes; list at most {MAX_PREFIXES}")]
     TooManyPrefixes(usize),
     #[error("the clock drift factor must be a number from 0 to 0.1, such as 0.002")]
@@ -174,7 +180,8 @@ fn web_origin(text: &str) -> Option<String> {
 
     let origin = url.origin().ascii_serialization();
     let is_only_origin = url.as_str().strip_suffix('/') == Some(&origin);
-    if !is_only_origin || origin.contains('*') {
+    // The URL syntax allows these characters in a host name, where they would match no origin.
+    if !is_only_origin || origin.contains(['*', ';', '"', '\'']) {
         return None;
     }
     Some(origin)
@@ -211,6 +218,27 @@ pub(super) fn key_prefix(prefix: &str) -> Parsed<String> {
         return Err(InvalidValue::KeyPrefix);
     }
     Ok(prefix.to_owned())
+}
+
+/// Rejects a list of prefixes that is written in another syntax, such as that of JSON or a shell.
+///
+/// Lock names may contain any punctuation, so the misread entries would be valid, but match nothing.
+pub(in crate::config) fn check_prefix_list(entries: &[&str]) -> Parsed<()> {
+    let is_foreign = |letter: char| letter.is_whitespace() || ";[]\"'".contains(letter);
+    // Braces are common in names, as in `{tenant}/`, so they count only around the whole list.
+    let is_enclosed = |(open, close): (char, char)| match entries {
+        [first, .., last] => {
+            first.starts_with(open) && !first.contains(close) && last.ends_with(close)
+        }
+        _ => false,
+    };
+
+    if entries.iter().any(|entry| entry.contains(is_foreign))
+        || [('{', '}'), ('(', ')')].into_iter().any(is_enclosed)
+    {
+        return Err(InvalidValue::PrefixListSyntax);
+    }
+    Ok(())
 }
 
 /// Parses lock name prefixes, and drops repeated ones.

@@ -63,7 +63,7 @@ impl ConfigValidator<'_> {
         let fencing = self.fencing();
 
         let limits = self.limits();
-        let metric_prefixes = self.read(&settings::METRICS_PREFIXES);
+        let metric_prefixes = self.metric_prefixes();
         let tracing = self.tracing();
         let log = self.log();
         let groups = self.groups(nodes.as_ref());
@@ -184,6 +184,16 @@ impl ConfigValidator<'_> {
             return Some(self.read(setting)?.min(max_ttl));
         }
         self.ok_or_report(setting, parse::ttl(&value.text(), max_ttl))
+    }
+
+    fn metric_prefixes(&mut self) -> Option<Vec<Arc<str>>> {
+        let setting = &settings::METRICS_PREFIXES;
+        let (value, origin) = self.layers.raw_value(setting);
+        // TOML has its own list syntax, so punctuation in a file's entry belongs to the prefix.
+        if !matches!(origin, Origin::File(_)) {
+            self.ok_or_report(setting, parse::check_prefix_list(&value.entries()))?;
+        }
+        self.read(setting)
     }
 
     fn tracing(&mut self) -> Option<Tracing> {
