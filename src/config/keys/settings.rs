@@ -416,7 +416,8 @@ settings! {
         path: "limits.default_ttl",
         parser: Text(|text| parse::ttl(text, Ttl::LONGEST)),
         default: "10s",
-        help: "Lease TTL for requests that do not specify one",
+        help: "Lease TTL for an acquire that does not specify one. A renewal without a TTL uses \
+               the longer of this and the TTL of the grant",
     }
 
     MAX_TTL: Ttl {
