@@ -371,6 +371,9 @@ pub struct RateStepResult {
     pub acquire: LatencySummary,
     /// The number of scheduled cycles that had not started when the window ended.
     pub backlog: u64,
+    /// The number of scheduled cycles, including the backlog.
+    #[serde(default)]
+    pub scheduled: u64,
     pub cpu_us_per_pair: Option<f64>,
     /// The reason why the target did not sustain this rate, or `None` if it did.
     pub saturated: Option<String>,
@@ -517,6 +520,13 @@ pub struct FaultPhaseResult {
     pub latency: LatencySummary,
     pub acquire: LatencySummary,
     pub proxy_rss_kib: Option<u64>,
+    /// The number of scheduled cycles that had not started when the phase ended. It includes those
+    /// of earlier phases, and is zero for closed-loop load.
+    #[serde(default)]
+    pub backlog: u64,
+    /// The number of cycles that had ended in this or an earlier phase, plus the backlog.
+    #[serde(default)]
+    pub scheduled: u64,
     /// The number of acquires, renewals and releases, including failed ones.
     #[serde(default)]
     pub requests: u64,

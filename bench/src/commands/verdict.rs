@@ -7,11 +7,13 @@ use crate::report::labels::{self, counted};
 use crate::results::{
     BenchResults, ErrorCount, FaultResult, LatencySummary, OpenLoopResult, RateStepResult,
 };
+use crate::stats::saturation::MissedCycles;
 
 /// The requirements for a run, besides safety and at least one cycle for each target.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Requirements {
-    /// Whether every request must succeed until a fault is injected.
+    /// Whether every request must succeed until a fault is injected. [`MissedCycles`] count as
+    /// failed requests, here and for `max_failed_percent`.
     pub strict: bool,
     /// The highest percentage of failed requests in a measurement, or `None` for no limit.
     pub max_failed_percent: Option<f64>,
@@ -36,11 +38,8 @@ impl Requirements {
                 problems.push(no_cycle(&place));
             }
             problems.extend(self.failed_requests(&place, &row.errors));
-            problems.extend(self.failed_share(
-                &place,
-                ErrorCount::total(&row.errors),
-                row.requests,
-            ));
+            let failed = ErrorCount::total(&row.errors);
+            problems.extend(self.failed_share(&place, failed, row.requests, None));
             problems.extend(self.missed_p99(&place, &row.acquire));
         }
         for open in &results.open_loop {
@@ -63,11 +62,11 @@ impl Requirements {
         for step in open.steps.iter().filter(|step| !self.is_intended_overload(step)) {
             let place = labels::step(open, step);
             problems.extend(self.failed_requests(&place, &step.errors));
-            problems.extend(self.failed_share(
-                &place,
-                ErrorCount::total(&step.errors),
-                step.requests,
-            ));
+
+            let missed = MissedCycles::of_step(step).filter(|_| !self.overloads);
+            let failed = ErrorCount::total(&step.errors);
+            problems.extend(self.missed_cycles(&place, missed));
+            problems.extend(self.failed_share(&place, failed, step.requests, missed));
             problems.extend(self.missed_p99(&place, &step.acquire));
         }
     }
@@ -84,6 +83,7 @@ impl Requirements {
             problems.push(no_cycle(&before));
         }
         problems.extend(self.failed_requests(&before, &fault.before.errors));
+        problems.extend(self.missed_cycles(&before, MissedCycles::of_phase(&fault.before)));
 
         let (mut failed, mut requests) = (0, 0);
         for (when, phase) in labels::phases(fault) {
@@ -91,18 +91,32 @@ impl Requirements {
             requests += phase.requests;
             problems.extend(self.missed_p99(&labels::phase(fault, when), &phase.acquire));
         }
-        problems.extend(self.failed_share(&labels::phase(fault, "all phases"), failed, requests));
+        let place = labels::phase(fault, "all phases");
+        problems.extend(self.failed_share(&place, failed, requests, MissedCycles::of_fault(fault)));
     }
 
-    fn failed_share(self, place: &str, failed: u64, requests: u64) -> Option<String> {
+    /// Checks `--max-failed`. Each missed cycle counts as one request, like a failed acquire.
+    fn failed_share(
+        self,
+        place: &str,
+        failed: u64,
+        requests: u64,
+        missed: Option<MissedCycles>,
+    ) -> Option<String> {
         let limit = self.max_failed_percent?;
-        let percent = 100.0 * failed as f64 / requests as f64;
+        let unstarted = missed.map_or(0, |missed| missed.unstarted);
+        let percent = 100.0 * (failed + unstarted) as f64 / (requests + unstarted) as f64;
         (percent > limit).then(|| {
             let percent = number(percent);
+            let outcome = if missed.is_some() { "failed or did not start" } else { "failed" };
             format!(
-                "{place}: {percent}% of the requests failed, which exceeds --max-failed {limit}%"
+                "{place}: {percent}% of the requests {outcome}, which exceeds --max-failed {limit}%"
             )
         })
+    }
+
+    fn missed_cycles(self, place: &str, missed: Option<MissedCycles>) -> Option<String> {
+        missed.filter(|_| self.strict).map(|missed| format!("{place}: {missed}"))
     }
 
     fn failed_requests(self, place: &str, errors: &[ErrorCount]) -> Option<String> {
@@ -192,6 +206,35 @@ mod tests {
     }
 
     #[test]
+    fn a_backlog_above_one_percent_counts_as_failed_requests() {
+        let limit = |percent| Requirements { max_failed_percent: Some(percent), ..LENIENT };
+        let counts = |backlog| {
+            let mut results = healthy();
+            let step = &mut results.open_loop[0].steps[0];
+            (step.backlog, step.scheduled, step.requests) = (backlog, 1000, 2 * (1000 - backlog));
+            [LENIENT, STRICT, limit(0.0), limit(33.0), limit(34.0)]
+                .map(|requirements| requirements.problems(&results).len())
+        };
+
+        assert_eq!(counts(10), [0, 0, 0, 0, 0]);
+        assert_eq!(counts(11), [0, 1, 1, 0, 0]);
+        assert_eq!(counts(500), [0, 1, 1, 1, 0], "500 of 1,500 requests");
+    }
+
+    #[test]
+    fn a_backlog_fails_a_strict_fault_test_only_before_the_fault() {
+        let limited = Requirements { max_failed_percent: Some(1.0), ..LENIENT };
+        let counts = |results: &_| [STRICT, limited].map(|it| it.problems(results).len());
+
+        let mut results = healthy();
+        (results.faults[0].during.backlog, results.faults[0].during.scheduled) = (50, 200);
+        assert_eq!(counts(&results), [0, 1]);
+
+        (results.faults[0].before.backlog, results.faults[0].before.scheduled) = (25, 100);
+        assert_eq!(counts(&results), [1, 1]);
+    }
+
+    #[test]
     fn latency_fails_a_run_only_on_request() {
         let mut results = healthy();
         results.rows[0].acquire.p99_ms = 6.0;
@@ -218,6 +261,8 @@ mod tests {
             achieved_per_s: 1.0,
             saturated: Some("2 of 3 cycles failed".to_owned()),
             errors: errors(),
+            backlog: 1,
+            scheduled: 3,
             ..Default::default()
         });
         assert!(search.problems(&results).is_empty());

@@ -242,6 +242,7 @@ pub fn step(
         latency: window.stats.all_cycle_latencies().summary(),
         acquire: window.stats.acquire.summary(),
         backlog: window.backlog,
+        scheduled: ended_cycles(&window.stats) + window.backlog,
         cpu_us_per_pair,
         saturated: None,
         disrupted: window.has_shard_fault || !window.outages.is_empty(),
@@ -251,33 +252,45 @@ pub fn step(
     }
 }
 
-/// Builds the result of one phase of a fault test.
-fn phase(part: &WindowPhase) -> FaultPhaseResult {
+/// Returns the number of cycles that completed, were contended or failed.
+fn ended_cycles(stats: &CycleStats) -> u64 {
+    stats.completed_cycles() + stats.contended + stats.errors.count()
+}
+
+/// Builds the result of the phase at `index` of a fault test, or `None` if it has not begun.
+fn phase(parts: &[WindowPhase], index: usize) -> Option<FaultPhaseResult> {
+    let part = parts.get(index)?;
     let seconds = part.took.as_secs_f64();
-    FaultPhaseResult {
+    let ended: u64 = parts[..=index].iter().map(|part| ended_cycles(&part.stats)).sum();
+    Some(FaultPhaseResult {
         seconds,
         pairs: part.stats.completed_cycles(),
         pairs_per_s: part.stats.completed_cycles() as f64 / seconds.max(f64::MIN_POSITIVE),
         latency: part.stats.all_cycle_latencies().summary(),
         acquire: part.stats.acquire.summary(),
         proxy_rss_kib: part.proxy_rss_kib,
+        backlog: part.backlog,
+        scheduled: ended + part.backlog,
         requests: part.stats.requests,
         contended: part.stats.contended,
         errors: part.stats.errors.by_kind(),
-    }
+    })
 }
 
 impl FaultResult {
     /// Fills in the phase results and ratios from `window`. Returns `false` if the window ended
     /// before the fault began.
     pub fn fill_from_window(&mut self, window: &WindowResult) -> bool {
-        let mut parts = window.phases.iter();
-        let (Some(before), Some(during)) = (parts.next(), parts.next()) else { return false };
+        let [Some(before), Some(during), after] =
+            [0, 1, 2].map(|index| phase(&window.phases, index))
+        else {
+            return false;
+        };
 
-        self.before = phase(before);
-        self.during = phase(during);
-        self.after = parts.next().map(phase);
-        self.began_s = during.began_s;
+        self.before = before;
+        self.during = during;
+        self.after = after;
+        self.began_s = window.phases[1].began_s;
         self.ended_s = window.phases.get(2).map(|after| after.began_s);
 
         self.throughput_ratio = self.ratio_to_healthy(|phase| phase.pairs_per_s);
@@ -435,7 +448,7 @@ mod tests {
             began_s,
             took: Duration::from_secs(seconds),
             stats: tally(pairs, acquire),
-            proxy_rss_kib: None,
+            ..WindowPhase::default()
         };
         let phases = vec![
             part(1000, MS, 10, 5.0),

@@ -66,7 +66,7 @@ impl RateRamp {
 #[derive(Debug)]
 pub struct ArrivalSchedule(Mutex<ScheduleState>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct ScheduleState {
     rate: RateRamp,
     process: ArrivalProcess,
@@ -99,6 +99,12 @@ impl ArrivalSchedule {
         }
 
         schedule.next()
+    }
+
+    /// Counts the start times before `now` that no client has taken yet.
+    pub fn count_overdue(&self, now: Instant) -> u64 {
+        let mut rest = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        std::iter::from_fn(|| rest.next()).take_while(|due| *due < now).count() as u64
     }
 
     /// Removes and returns the start times before `end` that no client took. Call this after the

@@ -74,6 +74,8 @@ pub struct WindowPhase {
     pub took: Duration,
     pub stats: CycleStats,
     pub proxy_rss_kib: Option<u64>,
+    /// The number of scheduled open-loop cycles that had not started when the phase ended.
+    pub backlog: u64,
 }
 
 impl WindowResult {
@@ -129,7 +131,9 @@ impl WindowRunner<'_> {
 
         let mut state = WindowProgress::new(self, started, spec.fault, fault_pids);
         let faults = async { self.stop.run(self.disturb_cluster(spec, started)).await.transpose() };
-        let load = async { tokio::try_join!(state.run_to_completion(driver, spec), faults) };
+        let load = async {
+            tokio::try_join!(state.run_to_completion(driver, spec, arrivals.as_deref()), faults)
+        };
         let mut has_shard_fault = false;
         let watch = async {
             loop {
@@ -250,6 +254,7 @@ impl<'a> WindowProgress<'a> {
         &mut self,
         driver: &mut dyn LoadDriver,
         spec: &WindowSpec,
+        arrivals: Option<&ArrivalSchedule>,
     ) -> Result<(), Error> {
         let mut ticks = interval_at(self.started + spec.interval, spec.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -262,6 +267,9 @@ impl<'a> WindowProgress<'a> {
                     break;
                 }
                 () = sleep_until(change.unwrap_or(self.started)), if change.is_some() => {
+                    if let Some((phase, arrivals)) = self.phases.last_mut().zip(arrivals) {
+                        phase.backlog = arrivals.count_overdue(Instant::now());
+                    }
                     self.toggle_fault(driver)?;
                 }
                 _ = ticks.tick() => self.sample(driver, spec).await,
@@ -364,6 +372,7 @@ impl<'a> WindowProgress<'a> {
     fn record_unstarted(&mut self, arrivals: &ArrivalSchedule, end: Instant) -> u64 {
         let due = arrivals.drain_unstarted(end);
         if let Some(phase) = self.phases.last_mut() {
+            phase.backlog = due.len() as u64;
             for due in &due {
                 let waited = end.saturating_duration_since(*due);
                 phase.stats.acquire.record(waited);

@@ -4,6 +4,7 @@ use clap::ValueEnum;
 
 use super::labels::{self, clients, counted, number};
 use crate::results::{BenchResults, ErrorCount, LatencySummary, Outage, ShardFault};
+use crate::stats::saturation::MissedCycles;
 use crate::targets::BenchTarget;
 
 /// A sentence, followed by a list of details.
@@ -63,16 +64,51 @@ pub fn build_warning(optimized_generator: bool, unoptimized_proxy: bool) -> Opti
 fn verdict(results: &BenchResults) -> Paragraph {
     let violations = results.checks.violation_count();
     let failed = labels::failures(results).iter().map(|(_, error)| error.count).sum();
+    let missed = missed_rates(results);
     let text = match &results.run.ended_early {
         _ if violations > 0 => format!("FAILED, with {violations} SAFETY VIOLATIONS:"),
         Some(reason) => format!("INCOMPLETE RESULTS: {reason}"),
-        None if !has_passed(results) => "FAILED:".to_owned(),
+        None if !has_passed(results) && missed.is_empty() => "FAILED:".to_owned(),
+        None if !has_passed(results) => "FAILED, and the --rate was not sustained:".to_owned(),
+        None if !missed.is_empty() => format!(
+            "PASSED, but the --rate was not sustained. {} failed, and no safety check did.",
+            if failed == 0 { "No request".to_owned() } else { counted(failed, "request") }
+        ),
         None if failed == 0 => "PASSED: no request failed, and no safety check did.".to_owned(),
         None => {
             format!("PASSED with {}. No safety check failed.", counted(failed, "failed request"))
         }
     };
-    Paragraph::new(text, [&results.problems[..], &results.checks.lies].concat())
+
+    let mut items = [&results.problems[..], &results.checks.lies].concat();
+    // With `--strict`, a missed rate can already be one of the problems.
+    items.extend(missed.into_iter().filter(|line| !results.problems.contains(line)));
+    Paragraph::new(text, items)
+}
+
+/// Returns a sentence for each requested rate that a target did not sustain.
+fn missed_rates(results: &BenchResults) -> Vec<String> {
+    let mut lines = Vec::new();
+    // A search exceeds its saturation point on purpose.
+    for open in results.open_loop.iter().filter(|open| open.knee.is_none()) {
+        for step in &open.steps {
+            // The errors and delays of an outage say nothing about the rate.
+            if let Some(reason) = &step.saturated
+                && (!step.disrupted || MissedCycles::of_step(step).is_some())
+            {
+                lines.push(format!("{}: {reason}", labels::step(open, step)));
+            }
+        }
+    }
+
+    for fault in &results.faults {
+        let before = MissedCycles::of_phase(&fault.before).map(|missed| ("before", missed));
+        let overall = MissedCycles::of_fault(fault).map(|missed| ("all phases", missed));
+        for (when, missed) in before.into_iter().chain(overall) {
+            lines.push(format!("{}: {missed}", labels::phase(fault, when)));
+        }
+    }
+    lines
 }
 
 fn measurements(results: &BenchResults) -> Vec<String> {

@@ -102,6 +102,26 @@ mod tests {
     }
 
     #[test]
+    fn a_missed_rate_is_in_the_first_line_unless_a_search_or_an_outage_explains_it() {
+        let has_notice = |results: &_| text(results).lines().next().unwrap().contains("--rate");
+        let step = RateStepResult { saturated: Some("too slow".to_owned()), ..Default::default() };
+        let open = OpenLoopResult { steps: vec![step], ..Default::default() };
+        let mut results = BenchResults { open_loop: vec![open], ..Default::default() };
+        assert!(has_notice(&results));
+        assert!(has_notice(&BenchResults { problems: vec!["x".to_owned()], ..results.clone() }));
+
+        let mut search = results.clone();
+        search.open_loop[0].knee = Some(SaturationPoint::default());
+        assert!(!has_notice(&search));
+
+        results.open_loop[0].steps[0].disrupted = true;
+        assert!(!has_notice(&results));
+        let step = &mut results.open_loop[0].steps[0];
+        (step.backlog, step.scheduled) = (2, 100);
+        assert!(has_notice(&results));
+    }
+
+    #[test]
     fn safety_violations_come_first() {
         let mut results = sample();
         (results.checks.keys_left, results.checks.lies) = (2, vec!["2 keys".to_owned()]);

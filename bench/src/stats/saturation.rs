@@ -1,9 +1,10 @@
 //! Searches for the highest request rate that a target sustains. Doubles the rate until the target
 //! saturates, then bisects the remaining range.
 
+use std::fmt;
 use std::time::Duration;
 
-use crate::results::{ErrorCount, RateStepResult};
+use crate::results::{ErrorCount, FaultPhaseResult, FaultResult, RateStepResult};
 
 /// The factor by which the rate grows until the target saturates.
 const GROWTH_FACTOR: f64 = 2.0;
@@ -18,6 +19,42 @@ const TOLERANCE: f64 = 0.01;
 /// An estimate of the number of windows in a search, used to predict the duration of a run. Assumes
 /// that the target saturates at ten times the initial rate.
 pub const ESTIMATED_SEARCH_WINDOWS: u32 = 12;
+
+/// A backlog of scheduled cycles that exceeds the tolerance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MissedCycles {
+    pub unstarted: u64,
+    scheduled: u64,
+}
+
+impl MissedCycles {
+    fn new(unstarted: u64, scheduled: u64) -> Option<Self> {
+        // Old results files do not count the scheduled cycles.
+        let is_excessive = scheduled > 0 && unstarted as f64 / scheduled as f64 > TOLERANCE;
+        is_excessive.then_some(Self { unstarted, scheduled })
+    }
+
+    /// Returns the backlog at the end of `step`, or `None` if it is tolerated.
+    pub fn of_step(step: &RateStepResult) -> Option<Self> {
+        Self::new(step.backlog, step.scheduled)
+    }
+
+    /// Returns the backlog at the end of `phase`, or `None` if it is tolerated.
+    pub fn of_phase(phase: &FaultPhaseResult) -> Option<Self> {
+        Self::new(phase.backlog, phase.scheduled)
+    }
+
+    /// Returns the backlog at the end of a fault test, or `None` if it is tolerated.
+    pub fn of_fault(fault: &FaultResult) -> Option<Self> {
+        Self::of_phase(fault.after.as_ref().unwrap_or(&fault.during))
+    }
+}
+
+impl fmt::Display for MissedCycles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} scheduled cycles did not start", self.unstarted, self.scheduled)
+    }
+}
 
 /// The criteria that decide whether a target sustains a request rate.
 #[derive(Clone, Copy, Debug)]
@@ -39,15 +76,14 @@ impl SaturationCriteria {
     }
 
     /// Returns the reason why the target did not sustain the step's rate, or `None` if it did.
-    /// `due` is the number of scheduled cycles.
-    pub fn saturation_reason(self, step: &RateStepResult, due: u64) -> Option<String> {
-        let failed = ErrorCount::total(&step.errors);
-        let fraction = |count: u64| count as f64 / due.max(1) as f64;
-        if fraction(step.backlog) > TOLERANCE {
-            return Some(format!("{} of {due} scheduled cycles did not start", step.backlog));
+    pub fn saturation_reason(self, step: &RateStepResult) -> Option<String> {
+        if let Some(missed) = MissedCycles::of_step(step) {
+            return Some(missed.to_string());
         }
-        if fraction(failed) > TOLERANCE {
-            return Some(format!("{failed} of {due} cycles failed"));
+
+        let failed = ErrorCount::total(&step.errors);
+        if failed as f64 / step.scheduled.max(1) as f64 > TOLERANCE {
+            return Some(format!("{failed} of {} cycles failed", step.scheduled));
         }
 
         let bound_ms = self.p99.as_secs_f64() * 1000.0;
@@ -177,16 +213,17 @@ mod tests {
         let criteria = SaturationCriteria { p99: Duration::from_millis(100) };
         let good = RateStepResult {
             backlog: 10,
+            scheduled: 1000,
             acquire: LatencySummary { p99_ms: 100.0, ..LatencySummary::default() },
             ..RateStepResult::default()
         };
-        assert_eq!(criteria.saturation_reason(&good, 1000), None);
+        assert_eq!(criteria.saturation_reason(&good), None);
         let late = RateStepResult { backlog: 11, ..good.clone() };
-        assert!(criteria.saturation_reason(&late, 1000).unwrap().contains("did not start"));
+        assert!(criteria.saturation_reason(&late).unwrap().contains("did not start"));
         let failed = ErrorCount { count: 11, ..ErrorCount::default() };
         assert!(
             criteria
-                .saturation_reason(&RateStepResult { errors: vec![failed], ..good.clone() }, 1000)
+                .saturation_reason(&RateStepResult { errors: vec![failed], ..good.clone() })
                 .unwrap()
                 .contains("failed")
         );
@@ -194,6 +231,6 @@ mod tests {
             acquire: LatencySummary { p99_ms: 100.1, ..LatencySummary::default() },
             ..good
         };
-        assert!(criteria.saturation_reason(&slow, 1000).unwrap().contains("p99"));
+        assert!(criteria.saturation_reason(&slow).unwrap().contains("p99"));
     }
 }

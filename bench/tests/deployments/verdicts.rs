@@ -90,6 +90,39 @@ fn errors_and_latency_fail_a_fixed_rate_only_on_request() {
 }
 
 #[test]
+fn a_missed_rate_is_in_the_verdict_and_fails_the_run_on_request() {
+    // One client that holds each lock for 500 ms starts at most 2 of the 99 cycles.
+    let flags =
+        "--targets unary --clients 1 --hold 500ms --rate 100 --arrivals steady --duration 1s";
+    let proxies = [u64::MAX; 3].map(StandIn::start);
+    let [lenient, strict, limited] =
+        [(0, ""), (1, "--strict"), (2, "--max-failed 50%")].map(|(index, limit)| {
+            Load::start(&format!("{flags} --server {} {limit}", proxies[index].address))
+        });
+
+    strict.expect_failure("of 99 scheduled cycles did not start");
+    limited.expect_failure("--max-failed 50%");
+    let lenient = lenient.finish();
+    let text = lenient.combined_output();
+    assert!(text.lines().next().unwrap().contains("--rate was not sustained"), "{text}");
+    lenient.expect_success();
+}
+
+#[test]
+fn a_rate_that_is_missed_before_a_fault_fails_a_strict_run() {
+    let outcome = crate::load_with(
+        "--targets unary --clients 1 --hold 200ms --rate 100 --stop-node 500ms+200ms --warm-up 0s \
+         --strict",
+    );
+    assert_eq!(outcome.output.status.code(), Some(1), "{}", outcome.combined_output());
+    let results = outcome.results.unwrap();
+    assert!(results.problems.iter().any(|it| it.contains("did not start")), "{results:?}");
+
+    let fault = &results.faults[0];
+    assert!(fault.before.backlog < fault.after.as_ref().unwrap().backlog, "{fault:?}");
+}
+
+#[test]
 fn an_interrupted_first_window_is_reported() {
     let cluster = start_nodes(1);
     let proxy = Proxy::start(&urls(&cluster.nodes), "--nodes-on-data-loss resume");

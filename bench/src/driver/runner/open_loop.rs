@@ -149,11 +149,7 @@ impl BenchRunner {
         let cpu = cpu_us_per_pair(&window, run.target, &self.processes(run.servers));
         let length = if self.stop.is_stopped() { window.took } else { self.settings.window };
         let mut step = step(rate, length.as_secs_f64(), &window, cpu);
-
-        let stats = &window.stats;
-        let due =
-            stats.completed_cycles() + stats.contended + stats.errors.count() + window.backlog;
-        step.saturated = criteria.saturation_reason(&step, due);
+        step.saturated = criteria.saturation_reason(&step);
 
         run.windows.push(window);
         step
