@@ -235,6 +235,9 @@ pub struct ClosedLoopResult {
     pub cpu_us_per_pair: Option<f64>,
     #[serde(flatten)]
     pub cpu: CpuBreakdown,
+    /// How busy the processes were. `None` for etcd.
+    #[serde(default)]
+    pub cpu_use: Option<CpuUse>,
     /// The work per cycle, summed over all lock nodes and the token counter.
     pub redis: Option<RedisUsage>,
     /// The resident memory of the largest proxy after the last window, in KiB.
@@ -290,6 +293,23 @@ pub struct CpuBreakdown {
     pub etcd_us_per_pair: Option<f64>,
     /// The CPU time of each individual server process.
     pub processes: Vec<ProcessCpu>,
+}
+
+/// The mean CPU use of the processes during a measurement. A value of 1 is one fully used core.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct CpuUse {
+    pub generator_cores: f64,
+    /// The use of the busiest proxy, or `None` if the target uses none or an external one.
+    pub proxy_cores: Option<f64>,
+    /// The number of serving threads of each temporary proxy.
+    pub proxy_threads: u32,
+    /// The use of the busiest Redis server's main thread, including the work for other clients.
+    /// `None` unless every server reported it.
+    pub redis_cores: Option<f64>,
+    /// The combined use of the load generator and the servers that it started.
+    pub local_cores: f64,
+    /// The mean use of one core of this machine by all programs, or `None` outside Linux.
+    pub machine_busy: Option<f64>,
 }
 
 /// The CPU time that one server process used per acquire/release cycle.
@@ -375,6 +395,9 @@ pub struct RateStepResult {
     #[serde(default)]
     pub scheduled: u64,
     pub cpu_us_per_pair: Option<f64>,
+    /// How busy the processes were. `None` for etcd.
+    #[serde(default)]
+    pub cpu_use: Option<CpuUse>,
     /// The reason why the target did not sustain this rate, or `None` if it did.
     pub saturated: Option<String>,
     /// True if the window had an outage or a failover, which can explain `saturated`.

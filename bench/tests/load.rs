@@ -162,6 +162,7 @@ fn default_targets_are_compared() {
     let expected: Vec<(&str, u32)> =
         [2, 4].into_iter().flat_map(|clients| targets.map(|target| (target, clients))).collect();
     assert_eq!(rows, expected);
+    assert!(output_text.contains("\nLimit: "), "{output_text}");
     for row in &results.rows {
         assert!(row.pairs > 0 && row.windows == 2 && row.latency.count == row.pairs, "{row:?}");
         assert!(
@@ -418,6 +419,9 @@ fn external_servers_require_confirmation_and_have_a_time_limit() {
     assert_eq!(targets, ["unary", "tonic", "stream", "direct", "rslock"]);
     for row in &results.rows {
         assert!(row.pairs > 0 && row.redis.is_some(), "{row:?}");
+        let cpu = row.cpu_use.unwrap();
+        assert!(cpu.redis_cores > Some(0.0), "INFO reports the CPU use of external nodes: {row:?}");
+        assert_eq!(cpu.proxy_cores.is_some(), row.setup.proxies > 0, "{row:?}");
         assert_eq!(
             (row.setup.nodes, row.cpu_us_per_pair),
             (3, None),

@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::driver::recorder::CycleStats;
 use crate::driver::window::{WindowPhase, WindowResult};
 use crate::results::{
-    ClientFairness, ClosedLoopResult, CpuBreakdown, FaultPhaseResult, FaultResult, ProcessCpu,
-    RateStepResult, RedisUsage, ServerSetup,
+    ClientFairness, ClosedLoopResult, CpuBreakdown, CpuUse, FaultPhaseResult, FaultResult,
+    ProcessCpu, RateStepResult, RedisUsage, ServerSetup,
 };
 use crate::servers::process_stats::{ServerKind, ServerProcess};
 use crate::stats::spread;
@@ -88,6 +88,7 @@ pub struct RowBuilder<'a> {
     pub rslock: &'a [WindowResult],
     pub processes: &'a [ServerProcess],
     pub proxy_rss_kib: Option<u64>,
+    pub cpu_use: Option<CpuUse>,
 }
 
 impl RowBuilder<'_> {
@@ -127,6 +128,7 @@ impl RowBuilder<'_> {
             acquire: tally.acquire.summary(),
             cpu_us_per_pair: servers.and_then(|servers| Some(servers + cpu.client_us_per_pair?)),
             cpu,
+            cpu_use: self.cpu_use,
             redis: self.redis(tally.completed_cycles()),
             proxy_rss_kib: if self.target.uses_proxy() { self.proxy_rss_kib } else { None },
             fairness: fairness(self.windows),
@@ -234,6 +236,7 @@ pub fn step(
     window_s: f64,
     window: &WindowResult,
     cpu_us_per_pair: Option<f64>,
+    cpu_use: Option<CpuUse>,
 ) -> RateStepResult {
     RateStepResult {
         offered_per_s,
@@ -244,6 +247,7 @@ pub fn step(
         backlog: window.backlog,
         scheduled: ended_cycles(&window.stats) + window.backlog,
         cpu_us_per_pair,
+        cpu_use,
         saturated: None,
         disrupted: window.has_shard_fault || !window.outages.is_empty(),
         requests: window.stats.requests,
@@ -346,6 +350,8 @@ mod tests {
                 bytes_in: 5000,
                 bytes_out: 500,
             }),
+            busiest_redis_cpu: None,
+            machine_busy: None,
             cycles_per_client: vec![pairs / 4, 3 * pairs / 4],
             backlog: 0,
             phases: vec![],
@@ -370,6 +376,7 @@ mod tests {
             rslock,
             processes: &processes,
             proxy_rss_kib: Some(7),
+            cpu_use: None,
         }
         .build()
     }

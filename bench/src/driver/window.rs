@@ -16,8 +16,9 @@ use crate::driver::workers::{LoadDriver, LoadMode, WorkerSchedule};
 use crate::results::{Outage, TimelineEvent, TimelineEventKind, TimelineSample};
 use crate::servers::BenchServers;
 use crate::servers::fault::{ActiveFault, FaultPlan};
+use crate::servers::machine::CoreTicks;
 use crate::servers::process_stats::{CpuTime, ServerProcess, proxy_resident_kib};
-use crate::servers::redis_admin::RedisCounters;
+use crate::servers::redis_admin::{RedisCounters, RedisSnapshot};
 use crate::servers::redis_cluster::faults::FaultContext;
 
 /// How long the clients get to release their locks after the load is stopped.
@@ -53,6 +54,10 @@ pub struct WindowResult {
     /// The increase in the counters of all Redis servers, or `None` if any server could not be
     /// queried.
     pub redis: Option<RedisCounters>,
+    /// The CPU time of the busiest Redis server, or `None` unless every server reported its own.
+    pub busiest_redis_cpu: Option<Duration>,
+    /// The share of time in which this machine's cores ran any program, or `None` outside Linux.
+    pub machine_busy: Option<f64>,
     /// The number of cycles that each client completed.
     pub cycles_per_client: Vec<u64>,
     /// The number of scheduled open-loop cycles that had not started when the window ended.
@@ -111,10 +116,11 @@ impl WindowRunner<'_> {
             _ => vec![],
         };
         self.stop.run(self.observe_shards()).await;
-        let redis = self.redis_counters().await;
+        let redis = self.redis_snapshot().await;
         self.stop.check()?;
 
         let cpu = CpuTime::read(self.processes)?;
+        let ticks = CoreTicks::read();
         let started = Instant::now();
         let arrivals = spec.rate.map(|(rate, arrivals)| {
             Arc::new(ArrivalSchedule::new(rate, arrivals, spec.seed, started, spec.length))
@@ -148,8 +154,9 @@ impl WindowRunner<'_> {
 
         let took = started.elapsed();
         let cpu = CpuTime::read(self.processes)?.since(&cpu);
+        let machine_busy = ticks.and_then(|before| CoreTicks::read()?.busy_share_since(before));
         let redis = match redis {
-            Some(before) => self.redis_counters().await.map(|after| after.since(before)),
+            Some(before) => self.redis_snapshot().await.map(|after| (before, after)),
             None => None,
         };
         let end = end.min(started + took);
@@ -170,7 +177,9 @@ impl WindowRunner<'_> {
             stats,
             took,
             cpu,
-            redis,
+            redis: redis.as_ref().map(|(before, after)| after.counters.since(before.counters)),
+            busiest_redis_cpu: redis.and_then(|(before, after)| after.busiest_cpu_since(&before)),
+            machine_busy,
             cycles_per_client: driver.take_cycle_counts(),
             backlog,
             phases: state.phases,
@@ -187,8 +196,8 @@ impl WindowRunner<'_> {
         cluster.observe(self.target, self.began).await
     }
 
-    async fn redis_counters(&self) -> Option<RedisCounters> {
-        self.stop.run(self.servers.counters()).await?
+    async fn redis_snapshot(&self) -> Option<RedisSnapshot> {
+        self.stop.run(self.servers.redis_snapshot()).await?
     }
 
     /// Injects the window's Redis Cluster faults, if any, and waits for the recovery from the last.

@@ -2,8 +2,10 @@
 //!
 //! Both start with the [`summary`], and show the tables of [`sections`].
 
+mod bottleneck;
 pub mod html;
 pub mod labels;
+mod paragraph;
 mod sections;
 pub mod summary;
 pub mod table;

@@ -2,22 +2,12 @@
 
 use clap::ValueEnum;
 
+use super::bottleneck;
 use super::labels::{self, clients, counted, number};
+use super::paragraph::Paragraph;
 use crate::results::{BenchResults, ErrorCount, LatencySummary, Outage, ShardFault};
 use crate::stats::saturation::MissedCycles;
 use crate::targets::BenchTarget;
-
-/// A sentence, followed by a list of details.
-pub struct Paragraph {
-    pub text: String,
-    pub items: Vec<String>,
-}
-
-impl Paragraph {
-    fn new(text: impl Into<String>, items: Vec<String>) -> Self {
-        Self { text: text.into(), items }
-    }
-}
 
 /// Returns whether the run completed and met its requirements.
 pub fn has_passed(results: &BenchResults) -> bool {
@@ -25,7 +15,8 @@ pub fn has_passed(results: &BenchResults) -> bool {
     is_safe && results.problems.is_empty() && results.run.ended_early.is_none()
 }
 
-/// Returns the verdict, the measurements, the outages, the safety checks and the targets' names.
+/// Returns the verdict, the measurements, the outages, the bottlenecks, the safety checks and the
+/// targets' names.
 pub fn paragraphs(results: &BenchResults) -> Vec<Paragraph> {
     let run = &results.run;
     let mut paragraphs = vec![verdict(results)];
@@ -39,6 +30,7 @@ pub fn paragraphs(results: &BenchResults) -> Vec<Paragraph> {
     let lists = lists.into_iter().filter(|(_, items)| !items.is_empty());
     paragraphs.extend(lists.map(|(text, items)| Paragraph::new(text, items)));
 
+    paragraphs.extend(bottleneck::paragraphs(results));
     paragraphs.push(checks(results));
     let targets = targets(results);
     if !targets.is_empty() {

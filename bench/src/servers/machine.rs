@@ -1,4 +1,5 @@
-//! Collects the hardware details and library versions that are recorded with the results.
+//! Collects the hardware details, machine load and library versions that are recorded with the
+//! results.
 
 use std::fs::read_to_string;
 
@@ -28,6 +29,35 @@ pub fn describe_host() -> MachineInfo {
             .next()
             .and_then(|load| load.parse().ok())
             .unwrap_or_default(),
+    }
+}
+
+/// The time that all cores have spent since the machine started, in clock ticks.
+#[derive(Clone, Copy, Debug)]
+pub struct CoreTicks {
+    idle: u64,
+    total: u64,
+}
+
+impl CoreTicks {
+    /// Reads the current counts. Returns `None` outside Linux.
+    pub fn read() -> Option<Self> {
+        Self::parse(&read_to_string("/proc/stat").ok()?)
+    }
+
+    fn parse(stat: &str) -> Option<Self> {
+        let words = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace();
+        // The columns after the eighth repeat time that earlier ones include.
+        let ticks: Vec<u64> = words.take(8).map(|word| word.parse().ok()).collect::<Option<_>>()?;
+        let [_user, _nice, _system, idle, io_wait, ..] = ticks[..] else { return None };
+        Some(Self { idle: idle + io_wait, total: ticks.iter().sum() })
+    }
+
+    /// Returns the share of the time since `earlier` in which the cores were busy, from 0 to 1.
+    pub fn busy_share_since(self, earlier: Self) -> Option<f64> {
+        let total = self.total.checked_sub(earlier.total).filter(|total| *total > 0)?;
+        let busy = total.saturating_sub(self.idle.saturating_sub(earlier.idle));
+        Some(busy as f64 / total as f64)
     }
 }
 
@@ -70,6 +100,14 @@ mod tests {
             machine.cores > 0 && machine.memory_mib > 0 && machine.kernel.starts_with("Linux"),
             "{machine:?}"
         );
+    }
+
+    #[test]
+    fn waiting_for_a_disk_is_idle_time() {
+        let before = CoreTicks::parse("cpu  10 0 10 10 10 0 0 0 0 0\ncpu0 1").unwrap();
+        let after = CoreTicks::parse("cpu  60 0 30 25 20 0 5 0 40 0\ncpu0 1").unwrap();
+        assert_eq!(after.busy_share_since(before), Some(0.75));
+        assert_eq!(after.busy_share_since(after), None);
     }
 
     #[test]

@@ -48,7 +48,7 @@ use lock_log::LockLog;
 use process_stats::{ServerKind, ServerProcess};
 use proxy::{ProxyLauncher, ProxyProcess};
 use redis_access::RedisAccess;
-use redis_admin::{QUERY_TIMEOUT, RedisAdminClient, RedisCounters};
+use redis_admin::{QUERY_TIMEOUT, RedisAdminClient, RedisSnapshot};
 use redis_cluster::BenchCluster;
 use redis_cluster::local::{ClusterLayout, LocalCluster};
 use survey::{NodeLocation, Survey};
@@ -348,6 +348,12 @@ impl BenchServers {
         self.launcher.arguments()
     }
 
+    /// Returns the number of serving threads of each temporary proxy.
+    pub fn proxy_threads(&self) -> u32 {
+        let args = ServersArgs { serve: self.launcher.serve.clone(), ..ServersArgs::default() };
+        args.serve_settings().value("threads").and_then(|count| count.parse().ok()).unwrap_or(1)
+    }
+
     /// Returns the Redis Cluster, or `None` if the nodes are plain servers.
     pub fn redis_cluster(&self) -> Option<&BenchCluster> {
         self.redis_cluster.as_ref()
@@ -493,28 +499,25 @@ impl BenchServers {
         pids.collect()
     }
 
-    /// Returns the sum of the counters of all Redis servers, or `None` if any of them cannot be
-    /// queried.
-    pub async fn counters(&self) -> Option<RedisCounters> {
+    /// Returns the statistics of all Redis servers, or `None` if any of them cannot be queried.
+    pub async fn redis_snapshot(&self) -> Option<RedisSnapshot> {
         match &self.survey {
-            None => self.read_counters().await,
+            None => self.read_snapshot().await,
             Some(survey) if !survey.failures.is_empty() => None,
-            Some(_) => tokio::time::timeout(QUERY_TIMEOUT, self.read_counters()).await.ok()?,
+            Some(_) => tokio::time::timeout(QUERY_TIMEOUT, self.read_snapshot()).await.ok()?,
         }
     }
 
-    async fn read_counters(&self) -> Option<RedisCounters> {
+    async fn read_snapshot(&self) -> Option<RedisSnapshot> {
         let mut links = self.connect_to_nodes().await.ok()?;
         if let Some(server) = self.counter_server() {
             links.push(server.connect().await.ok()?);
         }
 
-        let mut sum: Option<RedisCounters> = None;
-        for link in &mut links {
-            let counters = link.counters().await.ok()?;
-            sum = Some(sum.map_or(counters, |sum| sum.plus(counters)));
+        if links.is_empty() {
+            return None;
         }
-        sum
+        RedisSnapshot::read(&mut links).await.ok()
     }
 
     /// Counts the keys of locks with the given name prefix on all running nodes. Polls until none

@@ -1,6 +1,6 @@
 //! Queries Redis servers directly, bypassing the proxy, for statistics and keys.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
@@ -39,6 +39,48 @@ pub struct RedisCounters {
     pub scripts: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
+}
+
+/// The cumulative statistics of several Redis servers.
+#[derive(Debug, Default)]
+pub struct RedisSnapshot {
+    /// The sum over all servers.
+    pub counters: RedisCounters,
+    /// The CPU time of each server by its URL. Some managed services do not report it.
+    cpu_times: BTreeMap<String, Option<Duration>>,
+}
+
+impl RedisSnapshot {
+    /// Queries all `servers`.
+    pub async fn read(servers: &mut [RedisAdminClient]) -> Result<Self, Error> {
+        let mut snapshot = Self::default();
+        for server in servers {
+            snapshot.counters = snapshot.counters.plus(server.counters().await?);
+            let info = server.query(redis::cmd("INFO").arg("cpu")).await.ok();
+            snapshot.cpu_times.insert(server.url.clone(), info.as_ref().and_then(main_thread_time));
+        }
+        Ok(snapshot)
+    }
+
+    /// Returns the most CPU time that one server has used since `earlier`. Returns `None` if the
+    /// time of any server is unknown, as after a failover.
+    pub fn busiest_cpu_since(&self, earlier: &Self) -> Option<Duration> {
+        let mut busiest = Duration::ZERO;
+        for (url, now) in &self.cpu_times {
+            busiest = busiest.max((*now)?.checked_sub((*earlier.cpu_times.get(url)?)?)?);
+        }
+        Some(busiest)
+    }
+}
+
+/// Returns the CPU time of the thread that executes commands, from `INFO cpu`. Redis before 6.2,
+/// and Redis outside Linux, report only the total of all threads.
+fn main_thread_time(info: &InfoDict) -> Option<Duration> {
+    let seconds = |mode: &str| {
+        let of_thread = info.get::<f64>(&format!("used_cpu_{mode}_main_thread"));
+        of_thread.or_else(|| info.get(&format!("used_cpu_{mode}")))
+    };
+    Duration::try_from_secs_f64(seconds("user")? + seconds("sys")?).ok()
 }
 
 /// The role of a Redis server, and its work since it started.
@@ -145,7 +187,7 @@ impl RedisAdminClient {
     }
 
     /// Fetches the server's cumulative command and traffic counters.
-    pub async fn counters(&mut self) -> Result<RedisCounters, Error> {
+    async fn counters(&mut self) -> Result<RedisCounters, Error> {
         // Redis 6 accepts only one section per `INFO` command.
         let mut info = String::new();
         for section in ["stats", "commandstats"] {
@@ -307,6 +349,24 @@ mod tests {
             later.since(counters),
             RedisCounters { commands: 10, ..RedisCounters::default() }
         );
+    }
+
+    #[test]
+    fn the_busiest_server_is_known_only_if_all_report_their_cpu_time() {
+        let snapshot = |servers: [(&str, &str); 2]| {
+            let times =
+                servers.map(|(url, info)| (url.into(), main_thread_time(&InfoDict::new(info))));
+            RedisSnapshot { cpu_times: times.into(), ..RedisSnapshot::default() }
+        };
+        let total = "used_cpu_user:1\nused_cpu_sys:1";
+        let threaded = "used_cpu_user:9\nused_cpu_sys:9\n\
+                        used_cpu_user_main_thread:3\nused_cpu_sys_main_thread:2";
+        let before = snapshot([("a", total), ("b", total)]);
+        let busiest = |second| snapshot([("a", total), second]).busiest_cpu_since(&before);
+
+        assert_eq!(busiest(("b", threaded)), Some(Duration::from_secs(3)));
+        assert_eq!(busiest(("b", "")), None);
+        assert_eq!(busiest(("promoted", threaded)), None);
     }
 
     #[test]

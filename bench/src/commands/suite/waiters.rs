@@ -130,7 +130,10 @@ async fn pause(suite: &SuiteRunner<'_>, length: Duration) -> Result<(), Error> {
 /// This is the mean over all windows, because polls can come in bursts. Also logs the CPU use,
 /// because a proxy without free CPU time polls less often.
 async fn command_rate(suite: &SuiteRunner<'_>, servers: &BenchServers) -> Result<f64, Error> {
-    let counters = async || servers.counters().await.ok_or("cannot read the node's INFO counters");
+    let counters = async || {
+        let snapshot = servers.redis_snapshot().await;
+        snapshot.map(|snapshot| snapshot.counters).ok_or("cannot read the node's INFO counters")
+    };
 
     let processes = servers.processes();
     let cpu_before = CpuTime::read(&processes)?;

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::Error;
 use crate::driver::aggregate::RowBuilder;
+use crate::driver::cpu_use::cpu_use;
 use crate::driver::lock_names::NameDistribution;
 use crate::driver::progress::ProgressReporter;
 use crate::driver::stop::StopSwitch;
@@ -274,6 +275,7 @@ impl BenchRunner {
                 rslock,
                 processes: &processes,
                 proxy_rss_kib,
+                cpu_use: cpu_use(&run.windows, run.target, run.servers),
             };
             rows.push(row.build());
         }

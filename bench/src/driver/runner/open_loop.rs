@@ -4,6 +4,7 @@ use super::{BenchRunner, TargetRun};
 use crate::Error;
 use crate::driver::aggregate::{cpu_us_per_pair, step};
 use crate::driver::arrivals::{ArrivalProcess, RateRamp};
+use crate::driver::cpu_use::cpu_use;
 use crate::driver::window::{WindowResult, WindowSpec};
 use crate::report::labels;
 use crate::results::{OpenLoopResult, RateStepResult, SaturationPoint};
@@ -148,7 +149,8 @@ impl BenchRunner {
     ) -> RateStepResult {
         let cpu = cpu_us_per_pair(&window, run.target, &self.processes(run.servers));
         let length = if self.stop.is_stopped() { window.took } else { self.settings.window };
-        let mut step = step(rate, length.as_secs_f64(), &window, cpu);
+        let cpu_use = cpu_use(std::slice::from_ref(&window), run.target, run.servers);
+        let mut step = step(rate, length.as_secs_f64(), &window, cpu, cpu_use);
         step.saturated = criteria.saturation_reason(&step);
 
         run.windows.push(window);
