@@ -222,7 +222,8 @@ pub(super) fn key_prefix(prefix: &str) -> Parsed<String> {
 
 /// Rejects a list of prefixes that is written in another syntax, such as that of JSON or a shell.
 ///
-/// Lock names may contain any punctuation, so the misread entries would be valid, but match nothing.
+/// Lock names may contain any punctuation, so the misread entries would be valid, but match
+/// nothing.
 pub(in crate::config) fn check_prefix_list(entries: &[&str]) -> Parsed<()> {
     let is_foreign = |letter: char| letter.is_whitespace() || ";[]\"'".contains(letter);
     // Braces are common in names, as in `{tenant}/`, so they count only around the whole list.

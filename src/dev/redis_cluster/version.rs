@@ -11,8 +11,8 @@ const REDIS_WITH_PROTECTED_BUS: (u32, u32) = (8, 12);
 
 /// Returns the options with which `program` opens a cluster bus without TLS.
 ///
-/// Such a bus has no authentication, so the caller must pass `--bind` with a loopback address, which
-/// applies to the bus too.
+/// Such a bus has no authentication, so the caller must pass `--bind` with a loopback address,
+/// which applies to the bus too.
 pub fn plain_bus_options(program: &Path) -> &'static [&'static str] {
     // Valkey and most older versions of Redis reject this option.
     if redis_version(program).is_some_and(|version| version >= REDIS_WITH_PROTECTED_BUS) {

@@ -244,8 +244,8 @@ pub struct LoadArgs {
     #[arg(long)]
     pub strict: bool,
     /// Also exit with code 1 if more than this share of a measurement's requests fails, for example
-    /// 0.5%. Requests during a fault count, but not those in the overload that `--rate find` causes.
-    /// If over 1% of the cycles of a --rate do not start, they count as failed
+    /// 0.5%. Requests during a fault count, but not those in the overload that `--rate find`
+    /// causes. If over 1% of the cycles of a --rate do not start, they count as failed
     #[arg(long, value_name = "PERCENT", value_parser = percentage)]
     pub max_failed: Option<f64>,
     /// Also write the results to this file as JSON
