@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import re
 import socket
 
 from .commands import run
 from .sandbox import LOCALHOST, Sandbox
+
+
+def _plain_bus_flags(program: str) -> list[str]:
+    """Returns the flags for a cluster bus without TLS, which Redis 8.12 needs and most others reject."""
+    version = re.match(r"Redis server v=(\d+)\.(\d+)", run(program, "--version"))
+    if version and (int(version[1]), int(version[2])) >= (8, 12):
+        return ["--cluster-bus-port-protected-mode", "no"]
+    return []
 
 
 class Redis:
@@ -31,6 +40,8 @@ class Redis:
 
         self._sandbox = sandbox
         self._command = [program, "--bind", host, "--port", self.port, "--dir", self.directory, *flags]
+        if "--cluster-enabled" in flags or "cluster-enabled yes" in config:
+            self._command += _plain_bus_flags(program)
         if config:
             file = self.directory / "redis.conf"
             file.write_text(config)

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use redlockd::dev::redis_cluster::plain_bus_options;
 
 use super::platform::{redis_cli_command, redis_server_program};
 use super::ports::MAX_START_ATTEMPTS;
@@ -301,6 +302,9 @@ fn launch(
         command.args(["--save", "", "--appendonly", "no"]);
     } else {
         command.args(["--stop-writes-on-bgsave-error", "no"]);
+    }
+    if options.iter().any(|option| option == "--cluster-enabled") {
+        command.args(plain_bus_options(program));
     }
 
     let port = port.to_string();

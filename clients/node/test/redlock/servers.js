@@ -1,5 +1,6 @@
 // Starts an application's Redis, and a proxy that keeps its keys there too.
 
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import net from "node:net";
 
@@ -24,12 +25,19 @@ export function connection(t, server, options) {
   return redis;
 }
 
+/** Returns the flags for a cluster bus without TLS, which Redis 8.12 needs and most others reject. */
+function plainBusFlags() {
+  const banner = execFileSync("redis-server", ["--version"], { encoding: "utf8" });
+  const [, major, minor] = (/^Redis server v=(\d+)\.(\d+)/.exec(banner) ?? []).map(Number);
+  return major > 8 || (major === 8 && minor >= 12) ? ["--cluster-bus-port-protected-mode", "no"] : [];
+}
+
 async function redisServer(t, isCluster) {
   // Another process can take a free port first.
   return until("a Redis server", async () => {
     const port = await freePort();
     const busPort = await freePort();
-    const cluster = isCluster ? ["--cluster-enabled", "yes", "--cluster-port", busPort] : [];
+    const cluster = isCluster ? ["--cluster-enabled", "yes", "--cluster-port", busPort, ...plainBusFlags()] : [];
     const { child, lines } = new Program(t, "redis-server", ["--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", folder(t)("."), ...cluster]);
     await until("its start", () => child.exitCode !== null || lines.some((line) => line.includes("Ready to accept")));
     return child.exitCode === null && { port, busPort };
