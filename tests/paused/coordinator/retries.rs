@@ -50,3 +50,15 @@ async fn a_retry_without_a_quorum_fails_and_does_not_flood_the_remaining_node() 
     assert!(matches!(failure, AcquireError::NoQuorum(_)), "{failure:?}");
     assert!(searches(&world) < 30, "the remaining node received {} searches", searches(&world));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_can_be_abandoned_while_it_searches() {
+    let (world, _rival) = outage_after_lost_grant(1).await;
+    let retry = world.start(attempt(2, 60, 1)).await;
+    sleep(Duration::from_secs(10)).await;
+
+    let mut abandon = attempt(3, 0, 1);
+    abandon.options.abandon = true;
+    world.start(abandon).await;
+    std::assert_matches!(retry.await.unwrap().err(), Some(AcquireError::Deadline));
+}

@@ -1,6 +1,9 @@
 //! Acquires a lock ahead of its wait queue for a caller that may already hold it
 //! (`docs/design/protocol/wait-queues.md`, "Queueing at the proxy").
 
+use std::pin::pin;
+
+use futures::future::select;
 use redlockd_engine::operations::semaphore::SlotAvailability;
 use redlockd_engine::waiting::backoff::RETRY;
 
@@ -8,40 +11,24 @@ use super::attempt::AttemptResult;
 use super::context::Acquisition;
 use super::grant::Grant;
 use super::request::AcquireError;
-use super::retry_loop::record_wait;
 use super::semaphore::query_slots;
+use super::wait_queue::WaitQueueGuard;
 
 impl Acquisition<'_> {
     /// Tries to acquire the lock ahead of the wait queue if the caller might already hold it.
     ///
     /// That is the case if an earlier attempt of the request holds the lock, or if the caller is
-    /// already a shared holder. Returns `None` if the request must continue like any other.
+    /// already a shared holder. Returns `None` if the request must continue like any other, and an
+    /// error if it is unknown whether an earlier attempt holds the lock.
     pub(super) async fn skip_queue(&mut self) -> Option<AttemptResult> {
-        let Self { coordinator, spec, .. } = *self;
-        if spec.passes_writers() {
+        if self.spec.passes_writers() {
             return self.pass_writers().await.map(Ok);
         }
-        if !self.must_reclaim() {
-            return None;
-        }
-
-        let failure = match self.reclaim().await? {
-            Err(failure) if !spec.wait.is_zero() => failure,
-            outcome => return Some(outcome),
-        };
-        coordinator.metrics.wait_begins();
-        let outcome = self.reclaim_after_outage(failure).await;
-        match &outcome {
-            Some(outcome) => record_wait(coordinator, spec, outcome),
-            None => coordinator.metrics.wait_pauses(),
-        }
-        outcome
-    }
-
-    /// Returns whether a retry must first search for the lease of an earlier attempt.
-    fn must_reclaim(&self) -> bool {
         // A semaphore's retry must not take a second slot.
-        self.spec.is_retry() && (self.spec.is_semaphore() || self.would_queue())
+        if self.spec.is_retry() && (self.spec.is_semaphore() || self.would_queue()) {
+            return self.reclaim().await;
+        }
+        None
     }
 
     fn would_queue(&self) -> bool {
@@ -67,24 +54,35 @@ impl Acquisition<'_> {
         }
     }
 
-    /// Repeats [`Self::reclaim`], which has ended with `failure`, until the wait ends.
-    async fn reclaim_after_outage(&mut self, mut failure: AcquireError) -> Option<AttemptResult> {
+    /// Repeats [`Self::reclaim`], which has ended with `failure`, for a caller in the wait queue.
+    pub(super) async fn reclaim_after_outage(
+        &mut self,
+        queue: &WaitQueueGuard,
+        mut failure: AcquireError,
+    ) -> Option<AttemptResult> {
         let Self { coordinator, spec, .. } = *self;
         let wait_ends = spec.wait_ends(coordinator.drift());
         let mut failures = 0;
 
         while !failure.is_final() && coordinator.now() < wait_ends {
-            failures += 1;
-            let retry_at = coordinator.now() + RETRY.delay(failures, coordinator.env.random());
-            if let Err(interruption) = self.pause(wait_ends.min(retry_at)).await {
-                return Some(Err(interruption));
-            }
-            if !self.must_reclaim() {
+            // The attempts of a head replace its earlier lease, except in another slot.
+            if queue.has_turn() && !spec.is_semaphore() {
                 return None;
             }
 
+            failures += 1;
+            let retry_at = coordinator.now() + RETRY.delay(failures, coordinator.env.random());
+            let timer = coordinator.env.sleep_until(wait_ends.min(retry_at));
+            if let Err(interruption) = self.wait_for(select(pin!(queue.woken()), timer)).await {
+                return Some(Err(interruption));
+            }
+            if queue.is_abandoned() {
+                return Some(Err(AcquireError::Deadline));
+            }
+
             // Every split wait comes here during an outage, and must not flood the remaining nodes.
-            if coordinator.quorum().reached(coordinator.voting()) || retry_at >= wait_ends {
+            if coordinator.quorum().reached(coordinator.voting()) || coordinator.now() >= wait_ends
+            {
                 match self.reclaim().await? {
                     Ok(grant) => return Some(Ok(grant)),
                     Err(latest) => failure = latest,

@@ -43,7 +43,12 @@ const MAX_ONE_FIRST_ATTEMPTS: u32 = 2;
 
 impl<'a> Acquisition<'a> {
     /// Joins the wait queue and waits for the lock.
-    pub(super) async fn acquire_with_wait(&mut self) -> Result<Grant, AcquireError> {
+    ///
+    /// `failed_reclaim` is the error of a retry's search for the lease of an earlier attempt.
+    pub(super) async fn acquire_with_wait(
+        &mut self,
+        failed_reclaim: Option<AcquireError>,
+    ) -> Result<Grant, AcquireError> {
         let Self { coordinator, spec, .. } = *self;
         let queue = WaitQueueGuard::join(coordinator, spec).map_err(AcquireError::QueueFull)?;
         coordinator.metrics.wait_begins();
@@ -53,7 +58,14 @@ impl<'a> Acquisition<'a> {
 
         let mut schedule = RetrySchedule::new(coordinator, spec);
         let mut marker = WaitingWriterMarker::new(coordinator, spec);
-        let mut outcome = self.wait_in_queue(&queue, &mut schedule, &mut marker).await;
+        let reclaimed = match failed_reclaim {
+            Some(failure) => Box::pin(self.reclaim_after_outage(&queue, failure)).await,
+            None => None,
+        };
+        let mut outcome = match reclaimed {
+            Some(outcome) => outcome,
+            None => self.wait_in_queue(&queue, &mut schedule, &mut marker).await,
+        };
         if outcome.as_ref().is_err_and(|failure| spec.continues_after(failure)) {
             marker.leave_for_next_request();
         }
@@ -267,7 +279,7 @@ async fn read_during_yield(
 }
 
 /// Records a finished wait in the metrics, the trace and the lock history.
-pub(super) fn record_wait(
+fn record_wait(
     coordinator: &Coordinator,
     spec: &AcquireRequest,
     outcome: &Result<Grant, AcquireError>,
