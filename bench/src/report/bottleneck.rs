@@ -15,8 +15,10 @@ enum Bottleneck {
     Redis,
     Proxy,
     Generator,
-    /// The programs on the load generator's machine together used all cores.
+    /// All cores of the load generator's machine were busy, mostly with this run.
     Machine,
+    /// All cores were busy, mostly with other programs. The run may have had another limit.
+    OtherPrograms,
     /// Every process was measured, and none was short of CPU time.
     NotCpu,
     /// No measured process was short of CPU time, but the proxy or Redis was not measured.
@@ -39,6 +41,8 @@ impl Bottleneck {
             Self::Proxy
         } else if is_saturated(cpu.generator_cores, run.threads) {
             Self::Generator
+        } else if is_machine_saturated && cpu.local_cores < f64::from(run.machine.cores) / 2.0 {
+            Self::OtherPrograms
         } else if is_machine_saturated {
             Self::Machine
         } else if cpu.redis_cores.is_none() || (setup.proxies > 0 && cpu.proxy_cores.is_none()) {
@@ -63,6 +67,10 @@ impl Bottleneck {
                 "Limit: this machine's cores, which all its programs share. For Redis, the rate is \
                  only a lower bound. To raise the load, stop other programs, or run the proxies \
                  (--server) and Redis on other machines."
+            }
+            Self::OtherPrograms => {
+                "Limit: unknown, so the rate is only a lower bound. Other programs kept this \
+                 machine's cores busy. To raise the load, stop them, or raise --clients."
             }
             Self::NotCpu => {
                 "Limit: no single process's CPU, so the rate is only a lower bound. To raise the \
@@ -177,6 +185,10 @@ mod tests {
             (CpuUse { generator_cores: 0.9, proxy_cores: None, ..IDLE }, Bottleneck::Generator),
             (CpuUse { local_cores: 1.8, ..IDLE }, Bottleneck::Machine),
             (CpuUse { machine_busy: Some(0.9), ..IDLE }, Bottleneck::Machine),
+            (
+                CpuUse { machine_busy: Some(0.9), local_cores: 0.1, ..IDLE },
+                Bottleneck::OtherPrograms,
+            ),
             (CpuUse { proxy_cores: None, ..IDLE }, Bottleneck::Unknown),
             (CpuUse { redis_cores: None, ..IDLE }, Bottleneck::Unknown),
         ] {
