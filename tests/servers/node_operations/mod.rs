@@ -21,6 +21,7 @@ mod shared_locks;
 mod simulated;
 mod wakeups;
 mod watching;
+mod write_probe;
 
 use node_under_test::NodeUnderTest;
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, OwnerLabel, Ttl};
