@@ -58,6 +58,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("hold moves and is cancelled", 3, true, |stage| {
             boxed(hold_moves_and_is_cancelled(stage))
         }),
+        scenario("guard of a moved hold", 3, true, |stage| boxed(guard_of_a_moved_hold(stage))),
         scenario("stale hold in a destination", 3, true, |stage| {
             boxed(stale_hold_in_a_destination(stage))
         }),
@@ -373,6 +374,31 @@ async fn hold_moves_and_is_cancelled(stage: ScenarioDriver) {
     move_and_cancel(&stage, &[0, 1, 2]).await;
     stage.migrate(DEFAULT_GROUP).await;
     stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
+}
+
+/// Moves a hold away from a group in which a node has a guard for it, but no index entry.
+async fn guard_of_a_moved_hold(stage: ScenarioDriver) {
+    stage.wait_for_voters(0, 3).await;
+    // No repair may replace the guard with a copy.
+    let copies_hold = |op: &Operation| {
+        let Operation::WriteHold { action, .. } = op else { return false };
+        !action.starts_with("moved")
+    };
+    (0..2).for_each(|proxy| stage.drop_requests(proxy, &[2], Some(copies_hold)));
+    let request = LockRequest { hold_for: Some(HOLD), ..stage.request("ann", LOCK, TTL_MS) };
+    stage.hold(0, &request).await;
+
+    let now = stage.world.shared.now();
+    {
+        let host = &mut stage.world.shared.state().sites[2];
+        let ends_at_ms = host.wall_clock(now).as_millis() + HOLD.as_secs() * 1_000;
+        let guard = b"blocked:0123456789abcdef0123456789abcdef";
+        host.server.put(&format!("lock:{LOCK}"), guard, Some(ends_at_ms));
+    }
+
+    stage.migrate(EU).await;
+    stage.require_hold(1).await;
+    stage.require_equal_copies(0, false);
 }
 
 /// Starts to move a prefix back to a group in which a bare quorum stores a cancelled hold. The

@@ -112,3 +112,24 @@ async fn the_hold_index_has_no_ttl_and_loses_its_expired_members() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn the_deletion_of_a_moved_hold_includes_its_guard_but_no_other_lease() {
+    on_every_node(async |node| {
+        let guard = b"blocked:0123456789abcdef0123456789abcdef";
+        let drop_moved = |table| Operation::drop_moved_hold(KEY.into(), "h0".into(), table);
+        node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=7;a>eu nodes=a", None);
+
+        node.control.put(KEY, guard, Some(LONG_MS));
+        assert_eq!(node.one(drop_moved(6)).await, Reply::Absent);
+        assert_other_value(&node.one(inspect(KEY)).await, Some(guard), Some(LONG_MS));
+        assert_eq!(node.one(drop_moved(7)).await, Reply::Yes);
+        assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);
+
+        let lease = request_value(1, 1, 1);
+        node.one(acquire(KEY, &lease, LONG)).await;
+        assert_eq!(node.one(drop_moved(7)).await, Reply::Yes);
+        assert_held(&node.one(check(KEY, &lease)).await, Some(LONG_MS));
+    })
+    .await;
+}

@@ -435,8 +435,8 @@ impl<'a> HoldStore<'a> {
         }
     }
 
-    /// Deletes the long holds on a key that has moved to another group. `table` is the routing
-    /// table version.
+    /// Deletes the long holds and guards on a key that has moved to another group. `table` is the
+    /// routing table version.
     async fn drop_holds(
         &self,
         key: &Key,
@@ -444,9 +444,10 @@ impl<'a> HoldStore<'a> {
         table: u64,
     ) -> Result<HoldReplicationTotals, NodeErrorKind> {
         let mut deletions = Vec::new();
-        for (entry, nodes) in self.index.entry_texts(key) {
+        for entry in self.index.entry_texts(key) {
             let op = Operation::drop_moved_hold(key.clone(), entry, table);
-            deletions.extend(nodes.iter().map(|node| (node, op.clone())));
+            // A resync can write a copy or a guard without the entry.
+            deletions.extend(self.nodes.iter().map(|node| (node, op.clone())));
         }
 
         // The entries of one busy name would overflow a node's queue if sent at once.
