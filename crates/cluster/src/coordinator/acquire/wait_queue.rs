@@ -120,6 +120,13 @@ pub(crate) enum WakeReason {
     Released,
 }
 
+impl WakeReason {
+    /// Returns whether the lock has been released, through any proxy.
+    fn is_release(self) -> bool {
+        matches!(self, Self::ReleasedOnQuorum | Self::RemoteRelease { .. } | Self::Released)
+    }
+}
+
 impl Waiter {
     fn wake_state(&self) -> MutexGuard<'_, WaiterNotifications> {
         self.wake_state.lock()
@@ -498,6 +505,8 @@ impl WaitQueueGuard {
     pub(crate) fn failed(&self, failure: &AcquireError) {
         let AcquireRequest { slots, mode, .. } = self.waiter.spec;
         let refusal = match failure {
+            // The holder that refused the attempt may have released the lock in the meantime.
+            AcquireError::Contended { .. } if self.waiter.wake_state().reason.is_release() => None,
             AcquireError::Contended { .. } | AcquireError::NoQuorum(_) => {
                 // For the other waiters, a copy of this request is an ordinary holder.
                 let mut failure = failure.clone();
