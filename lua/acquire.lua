@@ -35,7 +35,9 @@ local function acquire(key, value, ttl)
     local stored = read(key)
     if not stored or not supersedes(value, stored) then return describe_key(key, stored) end
     -- Only a release may shorten a key's TTL.
-    call('SET', key, value, 'PX', math.max(tonumber(ttl), call('PTTL', key)))
+    local ms = math.max(tonumber(ttl), call('PTTL', key))
+    call('SET', key, value, 'PX', ms)
+    mark_hold(key, stored, value, ms)
   end
   publish_event('granted', key, value, ttl)
   return 1

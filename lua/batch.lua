@@ -33,4 +33,6 @@ local reply, key = try('TIME'), 2
 if reply.err then return {err = reply.err .. ' (TIME in a script)'} end
 -- The node's membership record. Resync operations check their recovery ID against it.
 local record = ''
+-- Whether the server has ever been able to evict keys, in which case eviction.lua has run on it.
+local can_evict
 

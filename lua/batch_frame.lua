@@ -10,7 +10,7 @@
 -- common ones. The helpers are local to `lazy_init`, because each upvalue adds to the cost of
 -- creating a function.
 
--- luacheck: globals key record reply init_rare_operations
+-- luacheck: globals can_evict key record reply init_rare_operations
 -- luacheck: read globals args keys try is_lock_node renew_matching run_operations take_tokens
 
 -- The result of `lazy_init`, once it has run.
@@ -34,9 +34,11 @@ end
 -- another type reads as missing.
 local block
 if is_lock_node then
-  local heads = try('MGET', keys[1], keys[2])
+  local heads = try('MGET', keys[1], keys[2], 'redlockd:evictions:statistics')
+  -- Some servers let a script read only its declared keys.
+  if heads.err then heads = try('MGET', keys[1], keys[2]) end
   if heads.err then return heads end
-  record, block = heads[1] or '', heads[2]
+  record, block, can_evict = heads[1] or '', heads[2], heads[3]
 end
 reply[3], reply[4] = record, block or ''
 

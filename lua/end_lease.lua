@@ -23,6 +23,7 @@ operations.r = function(key, value, keeper, ms)
   if ms ~= '0' and stored == value then
     if left >= 0 then ms = math.min(left, tonumber(ms)) end
     call('SET', key, keeper, 'PX', ms)
+    mark_hold(key, nil, keeper, ms)
     publish_event('handed_over', key, keeper, ms)
     if ms ~= left then wake_for_earlier_expiry(key, value) end
     return 1

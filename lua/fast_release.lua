@@ -2,7 +2,8 @@
 --
 -- The script joins portability.lua, listeners.lua, this file, events.lua and fast_release_end.lua.
 -- Most calls return before events.lua. That matters because every call creates each function that
--- it passes, and creating one costs as much as releasing a lock.
+-- it passes, and creating one costs as much as releasing a lock. For the same reason, lease_hash.lua
+-- and hold_marks.lua replace the `#include` line, which only a server that can evict reaches.
 --
 -- KEYS   the lock keys
 -- ARGV   the sender's proxy ID
@@ -22,7 +23,10 @@
 
 local count, sender, silent_count = #keys, args[1], tonumber(args[2])
 
+-- This key exists if the server has ever been able to evict keys (see eviction.lua).
+keys[count + 1] = 'redlockd:evictions:statistics'
 local found = try('MGET', unpack(keys))
+keys[count + 1] = nil
 -- For example, this user may not access one of the keys.
 if found.err then return {err = 'UNCHANGED ' .. found.err} end
 -- Usually every key matches, so the list is copied only at the first mismatch.
@@ -43,6 +47,23 @@ if deleted < #ours then
   for i = 1, count do
     if gone[keys[i]] then found[i] = false end
     gone[keys[i]] = gone[keys[i]] or found[i] == args[i + 2]
+  end
+end
+
+local index_size = found[count + 1] and tonumber(try('ZCARD', 'redlockd:holds'))
+if index_size and index_size > 0 then
+  local write_hold_marks
+  -- #include hold marks
+
+  -- Reading a member of the index is several times cheaper than looking up one lease.
+  local listed_keys
+  if index_size <= 4 * count then
+    listed_keys = {}
+    for _, member in ipairs(try('ZRANGE', hold_index_key, 0, -1)) do listed_keys[string.sub(member, 34)] = true end
+  end
+  for i = 1, count do
+    local may_be_hold = not listed_keys or listed_keys[keys[i]]
+    if may_be_hold and found[i] == args[i + 2] then pcall(write_hold_marks, keys[i], found[i]) end
   end
 end
 

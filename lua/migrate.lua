@@ -47,7 +47,9 @@ operations.h = function(key, value, ttl, bucket, old)
   local stored = read(key)
   local is_ours = stored == value or stored == old or (stored and supersedes(value, stored))
   if stored ~= nil and not is_ours then return describe_key(key, stored) end
-  call('SET', key, value, 'PX', math.max(tonumber(ttl), stored and call('PTTL', key) or 0))
+  local ms = math.max(tonumber(ttl), stored and call('PTTL', key) or 0)
+  call('SET', key, value, 'PX', ms)
+  if stored and stored ~= value then mark_hold(key, stored, value, ms) end
   if stored ~= value then publish_event('granted', key, value, ttl) end
   return least and {count(bucket, least)} or 1
 end

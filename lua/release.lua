@@ -16,6 +16,7 @@
 local function release(key, value)
   if read(key) ~= value then return false end
   call('DEL', key)
+  mark_hold(key, value)
   return true
 end
 

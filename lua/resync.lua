@@ -15,12 +15,18 @@ operations.t = function(key, recovery_id, value, ms)
   if not is_joining(recovery_id) then return 0 end
   local stored = read(key)
   if ms == '0' then
-    if stored == value and is_replaceable(key, stored) then call('DEL', key) end
+    if stored == value and is_replaceable(key, stored) then
+      call('DEL', key)
+      mark_hold(key, stored)
+    end
   elseif stored == value then
     local left = call('PTTL', key)
     if left >= 0 and left < tonumber(ms) then call('PEXPIRE', key, ms) end
+    -- The index that the resync has copied can have outdated marks.
+    mark_hold(key, nil, value, math.max(left, tonumber(ms)))
   elseif is_replaceable(key, stored) then
     call('SET', key, value, 'PX', ms)
+    mark_hold(key, stored, value, ms)
   else
     return describe_key(key, stored)
   end

@@ -82,6 +82,25 @@ local function reply_if_ended(key, copy, left)
   return describe_ended(key, copy, left)
 end
 
+-- The function of hold_marks.lua, once this call has needed it.
+local write_hold_marks
+
+-- Updates the marks of long holds (see hold_marks.lua) after the value `old` has left a key, and `new`
+-- was stored there for `ms`. Either value can be nil. Every operation that deletes, replaces or
+-- shortens a lease must call this.
+local function mark_hold(key, old, new, ms)
+  -- A guard stands for the hold that it replaces.
+  if not can_evict or is_guard(new) or new == shared_guard then return end
+  if not write_hold_marks then
+    if (tonumber(try('ZCARD', 'redlockd:holds')) or 0) == 0 then return end
+    -- #include hold marks
+  end
+
+  -- The key has already changed, so the operation must succeed.
+  if old and old ~= new then pcall(write_hold_marks, key, old) end
+  if new then pcall(write_hold_marks, key, new, now_ms() + ms) end
+end
+
 -- Runs the shared variant of an operation on a downgraded lease. A success is returned as
 -- {value, ms, 1}, so that the proxy learns the lease's mode.
 local function as_downgraded(letter, key, value, ...)

@@ -4,6 +4,8 @@
 //! may be, and a server that keeps evicting must keep its vote. Tokens must increase under both,
 //! even if an opaque node fails over unnoticed.
 
+pub mod holds;
+
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;

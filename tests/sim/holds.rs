@@ -31,7 +31,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         script,
     };
 
-    vec![
+    let mut scenarios = vec![
         scenario("length of a hold", 3, false, |stage| boxed(length_of_a_hold(stage))),
         scenario("hold and restarts", 3, false, |stage| boxed(hold_and_restarts(stage))),
         scenario("hold and restarts of five nodes", 5, false, |stage| {
@@ -68,7 +68,9 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("hold after the last copy", 3, true, |stage| {
             boxed(hold_after_the_last_copy(stage))
         }),
-    ]
+    ];
+    scenarios.extend(crate::evictions::holds::scenarios());
+    scenarios
 }
 
 impl ScenarioDriver {

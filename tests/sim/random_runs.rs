@@ -153,6 +153,8 @@ pub enum RunVariant {
     Healing,
     /// A run on servers that evict keys, under either data loss policy.
     Evictions,
+    /// A run in which servers evict long holds of every kind, and restart.
+    EvictedHolds,
     /// A run in which an operator ends the quarantines after restarts.
     EndedQuarantines,
 }
@@ -169,6 +171,7 @@ impl RunVariant {
             Self::Maintenance => crate::maintenance::random(seed, counter, verbose),
             Self::Healing => crate::healing::random(seed, counter, verbose),
             Self::Evictions => evictions::random(seed, counter, verbose),
+            Self::EvictedHolds => evictions::holds::random(seed, counter, verbose),
             Self::EndedQuarantines => ended_quarantines::random(seed, counter, verbose),
             Self::Deployments => crate::deployments::random(seed, counter, verbose),
         }
@@ -379,6 +382,11 @@ fn evictions_keep_the_guarantees_of_each_policy() {
 }
 
 #[test]
+fn evictions_neither_end_nor_revive_a_long_hold() {
+    check_variant(RunVariant::EvictedHolds, "holds");
+}
+
+#[test]
 fn an_ended_quarantine_exposes_only_lost_locks() {
     let sum = check_variant(RunVariant::EndedQuarantines, "quarantines");
     if sum.runs >= ended_quarantines::RUNS_FOR_COVERAGE {
@@ -401,8 +409,16 @@ fn every_guarantee_holds_while_the_deployment_changes() {
 fn quarantine_and_tokens_protect_against_severe_faults() {
     if let Some(seed) = env_number("SIM_SEED") {
         let breaks = std::env::var("SIM_BREAKS").unwrap_or_default();
-        let variants =
-            ["moves", "deployment", "stray", "maintenance", "healing", "evictions", "quarantines"];
+        let variants = [
+            "moves",
+            "deployment",
+            "stray",
+            "maintenance",
+            "healing",
+            "evictions",
+            "holds",
+            "quarantines",
+        ];
         if variants.contains(&breaks.as_str()) {
             return;
         }

@@ -45,7 +45,7 @@ const DEPLOYMENT_KEYS: [&str; 9] = [
 ];
 
 /// The other keys with a fixed name that a proxy or the `bare` target writes.
-const OTHER_KEYS: [&str; 11] = [
+const OTHER_KEYS: [&str; 12] = [
     RECORD_KEY,
     "redlockd:about:probe",
     "redlockd:bench:tokens",
@@ -54,6 +54,7 @@ const OTHER_KEYS: [&str; 11] = [
     "redlockd:evictions",
     "redlockd:evictions:statistics",
     "redlockd:holds",
+    "redlockd:holds:marked",
     "redlockd:identity",
     "redlockd:migration",
     "redlockd:trial",

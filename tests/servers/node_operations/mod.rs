@@ -6,6 +6,7 @@
 mod batch_cost;
 mod calls;
 mod clock_step;
+mod hold_marks;
 mod holds;
 mod leases;
 mod lua;

@@ -59,6 +59,8 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("resume-tolerates-no-eviction", RunVariant::Evictions, Some("recovery")),
     ("only-node-is-not-opaque", RunVariant::Evictions, Some("tokens")),
     ("opaque-tokens-ignore-the-clock", RunVariant::Evictions, Some("tokens")),
+    ("hold-marks-are-ignored", RunVariant::EvictedHolds, Some("recovery")),
+    ("restart-hides-evicted-holds", RunVariant::EvictedHolds, Some("recovery")),
     ("command-resumes-every-node", RunVariant::EndedQuarantines, Some("exclusion")),
     ("command-prefers-no-node", RunVariant::EndedQuarantines, Some("exclusion")),
     ("command-passes-over-an-unreachable-node", RunVariant::EndedQuarantines, Some("exclusion")),

@@ -201,6 +201,10 @@ pub const ALL: &[(&str, &str)] = &[
      "the only node counts its tokens although it reports no replication ID"),
     ("opaque-tokens-ignore-the-clock",
      "an opaque node repeats tokens after an unnoticed failover"),
+    ("hold-marks-are-ignored",
+     "a long hold that was released or shortened returns after an eviction"),
+    ("restart-hides-evicted-holds",
+     "an evicted long hold is lost if its servers restart before a proxy has seen the eviction"),
 ];
 
 /// The deliberate bugs in the Redis Cluster and Sentinel support, which the simulation does not

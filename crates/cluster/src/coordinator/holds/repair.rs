@@ -188,9 +188,9 @@ impl<'a> HoldStore<'a> {
         self.index.size()
     }
 
-    /// See [`HoldIndex::was_evicted`].
-    pub(crate) fn was_evicted(&self) -> bool {
-        self.index.was_evicted()
+    /// See [`HoldIndex::may_list_evicted_holds`].
+    pub(crate) fn may_list_evicted_holds(&self) -> bool {
+        self.index.may_list_evicted_holds()
     }
 
     pub(crate) fn nodes(&self) -> NodeSet {

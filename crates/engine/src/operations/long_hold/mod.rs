@@ -66,7 +66,7 @@ enum HoldEvidence {
     ///
     /// On a node that lost data, the hold overwrites any other redlockd value.
     Surviving,
-    /// No node stores the hold, but the index lists it, and a node has evicted keys.
+    /// No node stores the hold, but the index lists it, and a node may have evicted it.
     ///
     /// The hold overwrites the same values as a surviving one.
     Listed,

@@ -1,4 +1,4 @@
-use super::index::{EVICTION_MARKER, entry_text};
+use super::index::{EARLY_END_MARK, EVICTION_MARKER, NEW_END_MARK, RELIABLE_MARKS, entry_text};
 use super::*;
 use crate::lease::tombstone::{TombstoneKind, Tombstones, lease_hash};
 use crate::quorum::Quorum;
@@ -240,6 +240,60 @@ fn an_evicted_hold_is_replaced_unless_a_node_stores_it_or_a_tombstone_has_freed_
     assert_eq!(replacement([Closed, Deleted], "- g ?"), Some(hold));
     assert_eq!(replacement([Closed, Released], "- 1k -"), None);
     assert_eq!(replacement([Deleted, Released], "- - -"), None);
+}
+
+/// Builds an index of lease 1 from one word per node, with these letters: `h` is the entry, with 90 s
+/// left, and `s` the entry with 6 s. `e` is the eviction marker, and `m` stands for reliable marks.
+/// `x` is the mark of an early end, and a digit that of a new end in as many seconds.
+fn index_with_marks(nodes: &str) -> HoldIndex {
+    let hash = lease_hash(KEY, lease(1).identity().key);
+    let mut index = HoldIndex::default();
+    for (node, word) in nodes.split(' ').enumerate() {
+        for letter in word.chars() {
+            match letter {
+                'h' => index.add(node, &entry_text(KEY, hash), 90_000),
+                's' => index.add(node, &entry_text(KEY, hash), 6_000),
+                'e' => index.add(node, EVICTION_MARKER, 90_000),
+                'm' => index.add(node, RELIABLE_MARKS, 0),
+                'x' => index.add(node, &format!("{EARLY_END_MARK}{hash:032x}"), 90_000),
+                digit => {
+                    let left_ms = u64::from(digit.to_digit(10).unwrap()) * 1_000;
+                    index.add(node, &format!("{NEW_END_MARK}{hash:032x}"), left_ms);
+                }
+            }
+        }
+    }
+    index
+}
+
+#[test]
+fn a_missing_hold_is_replaced_for_the_longest_time_that_an_evicting_node_expects() {
+    for (nodes, seconds) in [
+        ("h h h", None),
+        ("hm h h", Some(90)),
+        ("he h h", Some(90)),
+        ("m h h", None),
+        ("hmx hmx hex", None),
+        ("hmx h m", None),
+        ("hmx hmx hm", Some(90)),
+        ("hmx5 hmx7 hmx", Some(7)),
+        ("hmx5 hmx5 hm", Some(90)),
+        ("hmx5 hmx5 sm", Some(6)),
+        ("hm hm sm", Some(90)),
+        ("hx5 hx5 hx5", None),
+    ] {
+        let index = index_with_marks(nodes);
+        let hold = read(&index, "- - -").hold_to_restore(QuarantineStage::Over, |_| false);
+        assert_eq!(hold.map(|hold| hold.left_ms / 1_000), seconds, "{nodes}");
+    }
+}
+
+#[test]
+fn a_mark_ends_no_copy_and_is_removed_with_its_entry() {
+    let index = index_with_marks("hmx hmx5 hm");
+    assert_eq!(repair(&index, "- 1a90 1a90"), "1a90 1a90 1a90");
+    assert_eq!(describe(read(&index, "- - -").index_updates(false)), "x0 y0 h0");
+    assert_eq!(index.size(), 3);
 }
 
 #[test]

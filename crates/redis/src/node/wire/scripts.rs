@@ -37,7 +37,7 @@ pub(in crate::node) fn eviction_script() -> &'static str {
 }
 
 fn sources() -> [&'static str; 3] {
-    let texts = [BATCH.as_str(), FAST_RELEASE, EVICTION];
+    let texts = [BATCH.as_str(), FAST_RELEASE.as_str(), EVICTION];
     #[cfg(feature = "mutants")]
     let texts = redlockd_engine::mutants::in_lua(texts);
     texts
@@ -52,7 +52,13 @@ macro_rules! join_lua {
 
 const EVICTION: &str = join_lua!["portability.lua", "eviction.lua"];
 
-const FAST_RELEASE: &str = join_lua![
+/// The files that mark a long hold whose key a script deletes or shortens.
+const HOLD_MARKS: &str = join_lua!["lease_hash.lua", "hold_marks.lua"];
+
+static FAST_RELEASE: LazyLock<String> =
+    LazyLock::new(|| FAST_RELEASE_FRAME.replacen("-- #include hold marks", HOLD_MARKS, 1));
+
+const FAST_RELEASE_FRAME: &str = join_lua![
     "portability.lua",
     "listeners.lua",
     "fast_release.lua",
@@ -61,11 +67,10 @@ const FAST_RELEASE: &str = join_lua![
 ];
 
 static BATCH: LazyLock<String> = LazyLock::new(|| {
-    BATCH_FRAME.replacen("-- #include rare operations", RARE_OPERATIONS, 1).replacen(
-        "-- #include common operations",
-        COMMON_OPERATIONS,
-        1,
-    )
+    BATCH_FRAME
+        .replacen("-- #include rare operations", RARE_OPERATIONS, 1)
+        .replacen("-- #include common operations", COMMON_OPERATIONS, 1)
+        .replacen("-- #include hold marks", HOLD_MARKS, 1)
 });
 
 /// The part of the batch script that every call runs.
@@ -101,6 +106,7 @@ const COMMON_OPERATIONS: &str = join_lua![
 
 /// The files that a call runs only if it needs one of them.
 const RARE_OPERATIONS: &str = join_lua![
+    "lease_hash.lua",
     "shared_lock.lua",
     "slots.lua",
     "lease_copies.lua",
