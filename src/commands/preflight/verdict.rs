@@ -17,9 +17,12 @@ const OBSTACLES: [(&str, &str); 5] = [
 ];
 
 /// Returns the sentences that state whether a proxy that has started can grant locks, or why not.
+///
+/// `enforced` has the findings whose nodes only keep the existing leases.
 pub(super) fn describe(
     servers: &[ServerProbe],
     findings: &[PreflightFinding],
+    enforced: &[PreflightFinding],
     members: &MembershipView,
 ) -> String {
     if members.has_policy_conflict() {
@@ -39,10 +42,15 @@ pub(super) fn describe(
     }
 
     let has_quorum = quorum.reached(usable.iter().filter(|node| is_member(node)).count());
+    let leases = if has_quorum { " Held leases can still be renewed." } else { "" };
+    let safe = usable.iter().filter(|node| enforced.iter().all(|it| it.node != node.address));
+    if !quorum.reached(safe.count()) {
+        return format!("No locks can be granted: too few nodes are safe.{leases}");
+    }
+
     if let Some(counter) = servers.iter().find(|probe| !probe.votes)
         && let Some(problem) = obstacle(findings, counter)
     {
-        let leases = if has_quorum { " Held leases can still be renewed." } else { "" };
         return format!("No locks can be granted: the counter server {problem}.{leases}");
     }
 

@@ -363,8 +363,10 @@ async fn nodes_that_do_not_vote_are_found() {
 }
 
 #[tokio::test]
-async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
-    let cluster = cluster_with_eviction("allkeys-random").await;
+async fn a_first_start_refuses_unsafe_servers_without_allow_unsafe() {
+    let cluster = Deployment::nodes(3).named_nodes().counter_server().patient().without_bootstrap();
+    let setting = ["CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", "allkeys-random"];
+    assert_eq!(cluster.nodes[1].cli(&setting), "OK");
     let serve = |flags: &[&str]| -> CommandOutput {
         let mut command = command_for("serve", &cluster.urls());
         command.args(["--fencing-url", &cluster.counter().url()]).args(ANY_PORTS).args(flags);
@@ -387,7 +389,9 @@ async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
     // Allowing a different finding does not help.
     assert_eq!(serve(&["--allow-unsafe", "replica"]).code, 69);
 
-    let proxy = cluster.proxy().flags(&["--allow-unsafe", "eviction"]).start().await;
+    let lenient = cluster.proxy().flags(&["--allow-unsafe", "eviction"]);
+    lenient.bootstrap().await;
+    let proxy = lenient.start().await;
     assert_contains(&proxy.log(), &["eviction", "allkeys-random"]);
     granted(&mut proxy.client().await, request_for("a")).await;
 }

@@ -8,6 +8,7 @@ mod eviction_baseline;
 mod full_server;
 mod rollouts;
 mod token_floor;
+mod unsafe_servers;
 
 use std::time::Duration;
 
@@ -39,6 +40,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         eviction_baseline::scenarios(),
         clock_step::scenarios(),
         clock_tokens::scenarios(),
+        unsafe_servers::scenarios(),
     ]
     .concat()
 }

@@ -30,7 +30,9 @@ use redis_host::RedisHost;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::validity::DriftFactor;
-use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
+use redlockd_engine::membership::{
+    ClusterConfig, FencingCounterKind, NodeGroupConfig, SafetyCheck,
+};
 use redlockd_engine::nodes::node_identity::ClusterId;
 use tokio::sync::mpsc;
 
@@ -173,6 +175,9 @@ pub struct WorldState {
     pub topology: topology::Topology,
     /// The proxies whose file has `on_data_loss = "resume"`.
     pub resuming_proxies: BTreeSet<usize>,
+    /// The checks that starting proxies do not enforce. By default, a server with an `allkeys`
+    /// policy grants locks, so that runs test the detection of its evictions.
+    pub lifted_checks: Vec<SafetyCheck>,
     /// The proxies that stand for `redlockd bootstrap`.
     pub bootstrap_commands: BTreeSet<usize>,
     seen_tokens: seen_tokens::SeenTokens,
@@ -290,6 +295,7 @@ impl World {
             has_changed_list: false,
             topology: Default::default(),
             resuming_proxies: BTreeSet::new(),
+            lifted_checks: vec![SafetyCheck::Eviction],
             bootstrap_commands: BTreeSet::new(),
             seen_tokens: Default::default(),
             configured_ids: BTreeMap::new(),

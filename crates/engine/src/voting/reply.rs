@@ -8,7 +8,7 @@ use redlock_types::text::format_duration;
 
 use crate::lease::resync_guard::is_guard;
 use crate::lease::{LockValue, OwnerLabel};
-use crate::membership::{ReplicationInfo, VoteStatus};
+use crate::membership::{ReplicationInfo, ServerState, VoteStatus};
 
 /// One node's reply to one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,8 +93,8 @@ pub enum Reply {
     ///
     /// The values are in request order. A missing key has an empty value.
     Notes(Vec<(Arc<str>, u64)>),
-    /// The node's replication state, from `INFO`.
-    Replication(ReplicationInfo),
+    /// The node's replication state and the input of the safety checks, from `INFO`.
+    Replication(ReplicationInfo, Box<ServerState>),
     /// The counter server needs a new block of fencing tokens: it has too few left, or no block.
     NoBlock {
         /// The counter server's Redis `run_id`.

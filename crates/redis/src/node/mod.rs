@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use redlockd_engine::membership::preflight::FailureCause;
-use redlockd_engine::membership::{MembershipProof, ReplicationInfo};
+use redlockd_engine::membership::{MembershipProof, ReplicationInfo, ServerState};
 use redlockd_engine::nodes::node_identity::EndpointStatus;
 use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
@@ -143,6 +143,11 @@ pub trait Connection: Send + Sync {
     /// Returns a field of the `INFO` reply that [`Connection::probe`] read first.
     fn info_field(&self, name: &str) -> Option<&str> {
         self.planner()?.info_field(name)
+    }
+
+    /// Returns the input of the safety checks, as of the connection's first probe.
+    fn server_state(&self) -> ServerState {
+        wire::server_info::parse_server_state(|name| self.info_field(name))
     }
 
     /// Records that the server has passed all checks, and that the connection is about to be used.

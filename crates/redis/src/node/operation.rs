@@ -543,6 +543,11 @@ impl Operation {
         }
     }
 
+    /// Returns whether the operation grants a new lease, as opposed to extending or moving one.
+    pub(crate) fn starts_lease(&self) -> bool {
+        matches!(self, Self::Acquire { .. } | Self::AcquireShared { .. } | Self::HandOver { .. })
+    }
+
     /// Returns whether the operation only releases a lease. Such operations are sent first.
     pub(crate) fn is_release(&self) -> bool {
         matches!(self, Self::Release { .. } | Self::ReleaseShared { .. })

@@ -216,12 +216,56 @@ async fn a_policy_change_with_an_eviction_is_detected_without_a_probe() {
 }
 
 #[tokio::test]
-async fn a_proxy_that_starts_before_an_unsafe_server_exits_when_it_responds() {
+async fn a_proxy_that_starts_before_an_unsafe_server_grants_nothing() {
     let mut node = Redis::start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
     node.kill();
-    let mut proxy = Proxy::builder().urls(&[node.url()]).patient().spawn().await;
+    let builder = Proxy::builder().urls(&[node.url()]).patient();
+    let proxy = builder.flags(&["--nodes-bootstrap", "now"]).spawn().await;
 
     node.restart();
-    assert_eq!(proxy.process.wait_for_exit().await.code(), Some(69));
-    assert_contains(&proxy.log(), &["unsafe eviction", "refusing this configuration"]);
+    proxy.wait_for_log("node only renews and releases leases").await;
+    assert_not_granted(&proxy, "job").await;
+}
+
+#[tokio::test]
+async fn a_managed_server_that_evicts_any_key_refuses_the_bootstrap() {
+    let evicting = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"];
+    let node = Redis::start(&[&evicting[..], &["--rename-command", "CONFIG", ""]].concat());
+
+    let output = redlockd().args(["bootstrap", "--nodes-urls", &node.url()]).output().unwrap();
+    assert_contains(&CommandOutput::from(output).stderr, &["unsafe eviction", "refusing"]);
+}
+
+#[tokio::test]
+async fn a_server_that_becomes_unsafe_only_renews_also_after_a_proxy_restart() {
+    const BALANCER_CHECK: &str = "/readyz?exclude=full";
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let node = &cluster.nodes[0];
+    let grant = granted(&mut proxy.client().await, long_lease("job")).await;
+
+    node.cli(&["CONFIG", "SET", "maxmemory", "100mb"]);
+    node.cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    let wait_until_unsafe = async |proxy: &Proxy| {
+        until("the readiness probe to name the setting", || async {
+            let (status, text) = proxy.http_get("/readyz").await;
+            (status == 503 && text.contains("maxmemory-policy")).then_some(())
+        })
+        .await;
+    };
+    wait_until_unsafe(&proxy).await;
+    assert_eq!(proxy.http_get(BALANCER_CHECK).await.0, 200);
+    assert_eq!(proxy.metric_sum("redlock_node_up", "").await, 0.0);
+
+    let check = redlockd().args(["check", "--nodes-urls", &node.url()]).output().unwrap();
+    assert_contains(&CommandOutput::from(check).stdout, &["too few nodes are safe", "renewed"]);
+
+    let restarted = cluster.proxy().spawn().await;
+    wait_until_unsafe(&restarted).await;
+    assert_eq!(restarted.http_get(BALANCER_CHECK).await.0, 503, "a rollout must halt");
+    assert_not_granted(&restarted, "other").await;
+    assert_eq!(run(&restarted, &["renew", &grant.lock_id, "--ttl", "1m"]).code, 0);
+
+    node.cli(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
+    restarted.ready().await;
+    granted(&mut restarted.client().await, long_lease("another")).await;
 }

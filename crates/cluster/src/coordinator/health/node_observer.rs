@@ -23,10 +23,11 @@ impl NodeObserver {
     }
 }
 
-/// Returns the `reason` label of `redlock_node_quarantined`, or `None` if the node can vote.
+/// Returns the `reason` label of `redlock_node_quarantined`, or `None` if its record and its clock
+/// allow the node to vote.
 pub(in crate::coordinator) fn no_vote_reason(status: &VoteStatus) -> Option<&'static str> {
     match status {
-        VoteStatus::Voting => None,
+        VoteStatus::Voting | VoteStatus::Unsafe(_) => None,
         VoteStatus::New { .. } => Some(RecoveryReason::Missing.as_str()),
         VoteStatus::Quarantined { reason, .. } | VoteStatus::Recovering { reason, .. } => {
             Some(reason.as_str())
@@ -101,6 +102,7 @@ impl LinkObserver for NodeObserver {
             }
             VoteStatus::Standby(_) => info!(node, %status, "node cannot vote yet"),
             VoteStatus::Unfit(_) => error!(node, %status, "node cannot vote"),
+            VoteStatus::Unsafe(_) => error!(node, %status, "node only renews and releases leases"),
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redlock_types::text::format_duration;
+use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::quorum::Quorum;
 
 use super::server_condition::explain_refusal;
@@ -142,7 +143,16 @@ impl Coordinator {
         }
         outage.reasons.extend(self.quarantine_advice());
         outage.reasons.extend(self.first_write_refusal(check));
+        outage.reasons.extend(self.first_failed_safety_check(check));
         Some(outage)
+    }
+
+    fn first_failed_safety_check(&self, check: ReadinessCheck) -> Option<String> {
+        let mut failing = self.links.iter().filter(|link| link.is_up() && !check.accepts(link));
+        failing.find_map(|link| match link.status().vote_status? {
+            status @ VoteStatus::Unsafe(_) => Some(format!("{} is {status}", link.address())),
+            _ => None,
+        })
     }
 
     fn first_write_refusal(&self, check: ReadinessCheck) -> Option<String> {

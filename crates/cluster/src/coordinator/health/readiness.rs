@@ -20,12 +20,13 @@ const WRITE_PROBE_KEY: &str = "redlockd:about:probe";
 /// users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadinessCheck {
-    /// Whether a server may be out of memory.
+    /// Whether a server may be out of memory, or may have become unsafe while the proxy ran.
     pub ignores_full: bool,
     /// Whether a counter server that has worked before may be unreachable or reject writes.
     pub ignores_counter: bool,
-    /// Whether the data loss policy in effect may conflict with the proxy's. No form of `/readyz`
-    /// allows that, so that a rollout keeps the proxies that grant locks.
+    /// Whether the data loss policy in effect may conflict with the proxy's, and a server may have
+    /// been unsafe from the start. No form of `/readyz` allows that, so that a rollout keeps the
+    /// proxies that grant locks.
     pub ignores_policy: bool,
 }
 
@@ -39,7 +40,9 @@ impl ReadinessCheck {
         Self { ignores_full: true, ignores_counter: true, ignores_policy: true };
 
     pub(super) fn accepts(self, link: &NodeLink) -> bool {
-        link.can_serve() || (self.ignores_full && link.is_only_full())
+        let is_safe_enough =
+            !link.is_unsafe() || self.ignores_policy || (self.ignores_full && link.has_been_safe());
+        is_safe_enough && (link.can_serve() || (self.ignores_full && link.is_only_full()))
     }
 }
 

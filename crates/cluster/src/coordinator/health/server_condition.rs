@@ -84,9 +84,13 @@ impl ServerStatusSnapshot {
                 None => (ServerHealth::Up, String::new()),
                 Some(refusal) => (ServerHealth::Unfit, refusal),
             },
-            (Reachability::Up, Some(status @ (VoteStatus::Standby(_) | VoteStatus::Unfit(_)))) => {
-                (ServerHealth::Unfit, describe(status, &self.address))
-            }
+            (
+                Reachability::Up,
+                Some(
+                    status
+                    @ (VoteStatus::Standby(_) | VoteStatus::Unfit(_) | VoteStatus::Unsafe(_)),
+                ),
+            ) => (ServerHealth::Unfit, describe(status, &self.address)),
             (Reachability::Up, Some(status)) => {
                 let status = describe(status, &self.address);
                 let refusal = refusal.map(|refusal| format!("; {refusal}")).unwrap_or_default();

@@ -42,7 +42,7 @@ impl MembershipView {
         if mutant!("resume-tolerates-no-eviction") {
             return false;
         }
-        matches!(self.policy.stored(), Some((_, DataLossPolicy::Resume)))
+        self.policy.is_resume_stored()
     }
 
     /// Returns this proxy's `nodes.on_data_loss` if the nodes are known to have another policy.

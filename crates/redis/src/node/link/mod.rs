@@ -436,6 +436,21 @@ impl NodeLink {
         self.is_up() && self.writes.refused().is_none() && self.has_vote()
     }
 
+    /// Returns whether the server [can serve](Self::can_serve), and its votes count for new leases.
+    pub fn can_grant(&self) -> bool {
+        self.can_serve() && !self.is_unsafe()
+    }
+
+    /// Returns whether the server can lose a lock unnoticed, so that it only keeps existing leases.
+    pub fn is_unsafe(&self) -> bool {
+        self.membership.as_ref().is_some_and(MembershipHandle::is_unsafe)
+    }
+
+    /// Returns whether this link has ever found the node not to be [unsafe](Self::is_unsafe).
+    pub fn has_been_safe(&self) -> bool {
+        self.membership.as_ref().is_none_or(MembershipHandle::has_been_safe)
+    }
+
     /// Returns whether only a lack of memory keeps the server from serving.
     pub fn is_only_full(&self) -> bool {
         self.is_up() && self.writes.is_full() && self.has_vote()

@@ -66,6 +66,9 @@ impl NodeLink {
         self.validate_server(&probe, self.env.now() - started)?;
         self.verify_identity(&*connection, &probe).await?;
         self.register_server(&probe)?;
+        if let Some(membership) = &self.membership {
+            membership.on_first_probe(&probe.settings, &connection.server_state());
+        }
 
         connection.on_accepted();
         self.report_evictions(&*connection, started);

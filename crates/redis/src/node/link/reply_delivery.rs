@@ -152,7 +152,7 @@ impl NodeLink {
         let withholds =
             no_vote.is_some() && membership.update(|view, node| view.withholds_renewals(node));
         self.withholds_renewals.store(withholds, Ordering::Relaxed);
-        self.record_vote_status(no_vote);
+        self.record_vote_status(no_vote.or(eligibility.grant_refusal.as_ref()));
 
         if eligibility.is_unsettled
             && !self.change.in_flight.load(Ordering::Relaxed)

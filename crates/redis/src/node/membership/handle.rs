@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use redlockd_engine::membership::{MembershipRecordChange, MembershipView, VoteStatus};
+use redlockd_engine::membership::{
+    MembershipRecordChange, MembershipView, ServerState, VoteStatus,
+};
 use redlockd_engine::nodes::clock_step::ClockSample;
 use redlockd_engine::nodes::node_identity::{
     IdentityError, IdentityReading, IdentityUpdate, InUseEntry,
@@ -16,7 +18,7 @@ use tokio::time::Instant;
 use super::routing::RoutingTableListener;
 use super::settings_in_use::SettingsInUse;
 use super::{SharedMembershipState, VoteEligibility};
-use crate::node::{BatchReplies, ServerInfo};
+use crate::node::{BatchReplies, ServerInfo, ServerSettings};
 
 /// The estimated offset and drift of a node's clock relative to the proxy's.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -61,6 +63,14 @@ impl MembershipHandle {
             );
         }
         duplicate
+    }
+
+    /// Applies the safety checks to a new connection. Call this before its first batch.
+    pub(in crate::node) fn on_first_probe(&self, settings: &ServerSettings, state: &ServerState) {
+        self.update(|view, node| {
+            view.on_settings(node, settings.append_only.is_none(), settings.eviction.clone());
+            view.on_server_state(node, state);
+        });
     }
 
     /// Forgets the `run_id` of this node's last server.
@@ -160,7 +170,10 @@ impl MembershipHandle {
         let needed_clock_samples = members.needs_clock_samples();
         for reply in &replies.replies {
             match reply {
-                Reply::Replication(state) => members.on_replication(self.node, state.clone()),
+                Reply::Replication(replication, state) => {
+                    members.on_replication(self.node, replication.clone());
+                    members.on_server_state(self.node, state);
+                }
                 Reply::Counted { number }
                 | Reply::HandedOver { number: Some(number), .. }
                 | Reply::Counters { base: number, .. } => members.on_token(*number, received),
@@ -188,6 +201,7 @@ impl MembershipHandle {
         VoteEligibility {
             must_reconnect: vote.is_none() && members.must_reconnect(self.node, received),
             vote: vote.ok_or_else(|| members.vote_status(self.node, received)),
+            grant_refusal: members.hazard(self.node).map(VoteStatus::Unsafe),
             longest_ms: members.longest_lease_ms(),
             is_unsettled: members.is_unsettled(self.node),
             serves: members.served_names(self.node),
@@ -298,6 +312,14 @@ impl MembershipHandle {
     pub(crate) fn may_vote(&self) -> bool {
         let members = self.membership.members();
         members.votes_in(self.node, members.quorum())
+    }
+
+    pub(crate) fn is_unsafe(&self) -> bool {
+        self.membership.members().hazard(self.node).is_some()
+    }
+
+    pub(crate) fn has_been_safe(&self) -> bool {
+        self.membership.members().has_been_safe(self.node)
     }
 
     /// Returns the node's vote status, including the reason if it cannot vote.

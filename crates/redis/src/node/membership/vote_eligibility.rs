@@ -10,6 +10,8 @@ use crate::node::{BatchReplies, Operation};
 pub struct VoteEligibility {
     /// Evidence that the node was allowed to vote when it replied, or the reason why it was not.
     pub vote: Result<MembershipProof, VoteStatus>,
+    /// The reason why the votes count for no new lease, although `vote` may be `Ok`.
+    pub grant_refusal: Option<VoteStatus>,
     /// The maximum lease TTL in milliseconds. Votes for a longer TTL are discarded.
     pub(super) longest_ms: u64,
     /// Whether the cluster membership data stored on the node might need to be updated.
@@ -28,6 +30,7 @@ impl VoteEligibility {
         let vote = Ok(MembershipProof { block_end, ..MembershipProof::default() });
         Self {
             vote,
+            grant_refusal: None,
             longest_ms: u64::MAX,
             is_unsettled: false,
             must_reconnect: false,
@@ -47,6 +50,11 @@ impl VoteEligibility {
         }
 
         let ttl = op.granted_ttl()?;
+        if let Some(status) = &self.grant_refusal
+            && op.starts_lease()
+        {
+            return Some(status);
+        }
         if ttl.as_millis() > self.longest_ms {
             return Some(&VoteStatus::RaisingMaxTtl);
         }

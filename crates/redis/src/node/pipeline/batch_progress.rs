@@ -16,7 +16,7 @@ use crate::node::wire::resp::{self, RespReply, RespValue};
 use crate::node::wire::script_args::{self, HEAD_KEYS, ScriptArg, ScriptStep};
 use crate::node::wire::script_replies::{self, server_error};
 use crate::node::wire::scripts::Script;
-use crate::node::wire::server_info::parse_replication;
+use crate::node::wire::server_info::{field, parse_replication, parse_server_state};
 use crate::node::{
     BatchReplies, ConnectionError, NodeTimestamp, Operation, PubSubChannel, WAITERS, WATCHERS,
 };
@@ -233,7 +233,8 @@ impl<'a> BatchProgress<'a> {
             Ok(RespValue::Bytes(info)) => {
                 let info = String::from_utf8_lossy(&info);
                 self.planner.monitor.on_info(&info)?;
-                Reply::Replication(parse_replication(&info))
+                let state = parse_server_state(|name| field(&info, name));
+                Reply::Replication(parse_replication(&info), Box::new(state))
             }
             Ok(other) => server_error(format!("unexpected reply to INFO: {other:?}")),
             Err(error) => server_error(error.to_string()),

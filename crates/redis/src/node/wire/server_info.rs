@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::membership::ReplicationInfo;
 use redlockd_engine::membership::preflight::FailureCause;
+use redlockd_engine::membership::{EvictionSettings, ReplicationInfo, ServerState};
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 
 use super::resp::{RespReply, RespValue};
@@ -101,6 +101,18 @@ pub(in crate::node) fn parse_replication(info: &str) -> ReplicationInfo {
         was_replica: !second.bytes().all(|b| b == b'0'),
         has_others: !is_standalone,
     }
+}
+
+/// Extracts the input of the safety checks from a full `INFO` reply, whose values `field` returns.
+pub(in crate::node) fn parse_server_state<'a>(
+    field: impl Fn(&str) -> Option<&'a str>,
+) -> ServerState {
+    let eviction = EvictionSettings {
+        policy: field("maxmemory_policy").map(Arc::from),
+        has_memory_limit: field("maxmemory") != Some("0"),
+        reports_evictions: field("evicted_keys").is_some(),
+    };
+    ServerState { eviction }
 }
 
 /// Parses the `CONFIG GET` replies for `SETTINGS`.
