@@ -204,6 +204,20 @@ groups:
             reason. If other proxies reach the server, check this proxy's network. Otherwise start
             or replace the server.
 
+      - alert: RedlockReplicaLost
+        expr: redlock_node_replica_lost == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ or $labels.exported_node $labels.node }} has lost its replica
+          description: >-
+            As seen from {{ $labels.instance }}, no replica has followed
+            {{ or $labels.exported_node $labels.node }} for a minute. Locking stops if that is true
+            of every reachable node. First step: find out whether the replica was promoted. If so,
+            stop or demote this server. Otherwise start a replica, or run redlockd nodes
+            confirm-stopped if none will return.
+
       # Drop the reason label, so that a change of reason does not restart the timer.
       - alert: RedlockNodeQuarantined
         expr: >-

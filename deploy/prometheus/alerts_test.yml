@@ -512,6 +512,40 @@ tests:
       - { eval_time: 5m, alertname: RedlockQuorumAtRisk, exp_alerts: [] }
       - { eval_time: 6m, alertname: RedlockQuorumAtRisk, exp_alerts: [] }
 
+  - name: "RedlockReplicaLost: fires when a replica is gone for a minute"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_replica_lost{job="redlockd",instance="p1:9464",node="r1:6379"}'
+        values: '0 1 1 1'
+      - series: 'redlock_node_replica_lost{job="redlockd",instance="p1:9464",node="r2:6379"}'
+        values: '0x3'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RedlockReplicaLost
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              instance: p1:9464
+              node: r1:6379
+              severity: warning
+            exp_annotations:
+              summary: Node r1:6379 has lost its replica
+              description: >-
+                As seen from p1:9464, no replica has followed r1:6379 for a minute. Locking stops if
+                that is true of every reachable node. First step: find out whether the replica was
+                promoted. If so, stop or demote this server. Otherwise start a replica, or run
+                redlockd nodes confirm-stopped if none will return.
+
+  - name: "RedlockReplicaLost: ignores a replica that restarts"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_replica_lost{job="redlockd",instance="p1:9464",node="r1:6379"}'
+        values: '0 1 0 1 0'
+    alert_rule_test:
+      - { eval_time: 1m, alertname: RedlockReplicaLost, exp_alerts: [] }
+      - { eval_time: 2m, alertname: RedlockReplicaLost, exp_alerts: [] }
+      - { eval_time: 3m, alertname: RedlockReplicaLost, exp_alerts: [] }
+
   - name: "RedlockNodeDown: fires when one of two nodes is down for 2 minutes"
     interval: 1m
     input_series:

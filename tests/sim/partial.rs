@@ -25,12 +25,14 @@ pub fn is_lease_traffic(op: &Operation) -> bool {
     is_write && (op.key().starts_with("lock:") || &**op.key() == "redlockd:ended")
 }
 
-/// Selects migration ballots, identity checks, and reads of notes, tombstones and the hold index.
+/// Selects migration ballots, identity checks, replica flags, and reads of notes, tombstones and
+/// the hold index.
 pub fn is_bookkeeping_query(op: &Operation) -> bool {
     matches!(
         op,
         Operation::Ballot { .. }
             | Operation::Identity { .. }
+            | Operation::ReplicaFlag { .. }
             | Operation::ReadNotes { .. }
             | Operation::ReadTombstones { .. }
             | Operation::ReadHoldIndex { .. }

@@ -13,7 +13,7 @@ pub const SHORT_TTL: [&str; 4] = ["--limits-max-ttl", "10s", "--limits-default-t
 /// Resumes locking at once after a data loss.
 pub const RESUME: [&str; 2] = ["--nodes-on-data-loss", "resume"];
 
-/// Accepts an only node that has replicas and no `min-replicas-to-write`.
+/// Lets a primary vote although its replica may have been promoted.
 pub const ALLOW_UNFENCED: [&str; 2] = ["--allow-unsafe", "unfenced-primary"];
 
 /// Lets `serve` initialise empty nodes, without the `bootstrap` command.

@@ -1,5 +1,5 @@
-//! The `redlockd nodes confirm-stopped` command. After a Redis failover, an operator runs it to
-//! confirm that the old primary has stopped, so that the new one can start granting locks.
+//! The `redlockd nodes confirm-stopped` command. An operator runs it to confirm that a node's old
+//! primary or lost replica has stopped, so that the node's current server can grant locks.
 
 use clap::Args;
 use redlock_proto::ConfirmStoppedRequest;
@@ -17,10 +17,12 @@ use redlockd_format::duration::{format_duration, from_proto};
     after_help = "After a replica is promoted, its node does not vote until a majority of the \
         other nodes has recorded the new server as that node's primary. If they are unreachable, \
         stop the old primary and run this command. The node then votes once limits.max_ttl has \
-        passed. If the old primary still runs, two clients can hold the same lock."
+        passed.\n\nTo remove the last replica of a node, stop it and run this command. Otherwise \
+        the proxy must assume that the replica was promoted, and can stop locking.\n\nIf the old \
+        primary or a promoted replica still runs, two clients can hold the same lock."
 )]
 pub(crate) struct ConfirmStoppedArgs {
-    /// Node that has failed over, by name, address or URL
+    /// Node that has failed over or lost its replica, by name, address or URL
     node: String,
     /// Node group that contains the node
     #[arg(long, default_value = "default")]
@@ -53,7 +55,7 @@ pub(crate) async fn run(
         let result = if response.was_waiting {
             "confirmed"
         } else {
-            "nothing to confirm: the node is not waiting for its old primary to stop"
+            "nothing to confirm: the node neither waits for its old primary nor has lost its replica"
         };
         let votes = left.map(|left| format!("; the node votes again in {}", format_duration(left)));
         output::lines(&format!("{result}{}", votes.unwrap_or_default()))

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use redlock_proto::{ListNodesResponse, NodeStatus, OverviewResponse};
+use redlock_proto::{ListNodesResponse, NodeState, NodeStatus, OverviewResponse};
 use redlock_types::shared_reasons::{list_once, positions_by_key};
 
 use super::duration::{format_duration, format_range, from_proto};
@@ -19,8 +19,8 @@ use super::outages::Outages;
 pub enum HealthLevel {
     /// Locks can be granted, and all Redis nodes can take part in quorums.
     Good,
-    /// Locks can be granted, but a Redis node cannot take part in quorums or may have lost locks
-    /// recently, or a group of nodes is not ready.
+    /// Locks can be granted, but a Redis node cannot take part in quorums, has lost its replica or
+    /// may have lost locks recently, or a group of nodes is not ready.
     Fair,
     /// No locks can be granted.
     Bad,
@@ -92,12 +92,23 @@ fn summarize(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> 
         next_step: next_step(overview, nodes),
     };
     if let Some(nodes) = nodes {
+        summary.add_warnings(&nodes.nodes);
         summary.add_recent_losses(&nodes.nodes);
     }
     summary
 }
 
 impl HealthSummary {
+    /// Adds the problems of the nodes that are up, such as a lost replica.
+    fn add_warnings(&mut self, nodes: &[NodeStatus]) {
+        for node in nodes.iter().filter(|it| it.state() == NodeState::Up && !it.detail.is_empty()) {
+            self.problems.push(format!("{} is up, but {}", node.node, node.detail));
+            if self.level == HealthLevel::Good {
+                self.level = HealthLevel::Fair;
+            }
+        }
+    }
+
     fn add_recent_losses(&mut self, nodes: &[NodeStatus]) {
         let mut losses = Vec::new();
         for node in nodes {

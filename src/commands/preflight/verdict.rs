@@ -3,6 +3,8 @@
 use redlockd_engine::membership::MembershipView;
 use redlockd_engine::membership::preflight::{MembershipStatus, PreflightFinding, ServerProbe};
 
+use super::replicas::LOST_REPLICA;
+
 /// The verdict on all node groups if a finding prevents the start of a proxy.
 pub(super) const NO_START: &str =
     "No locks can be granted: a proxy refuses to start with this configuration.";
@@ -41,6 +43,10 @@ pub(super) fn describe(
         );
     }
 
+    if usable.iter().all(|node| has_finding(findings, node, LOST_REPLICA)) {
+        return "No locks can be granted: every usable node has lost its replica.".to_owned();
+    }
+
     let has_quorum = quorum.reached(usable.iter().filter(|node| is_member(node)).count());
     let leases = if has_quorum { " Held leases can still be renewed." } else { "" };
     let safe = usable.iter().filter(|node| enforced.iter().all(|it| it.node != node.address));
@@ -70,8 +76,12 @@ fn obstacle(findings: &[PreflightFinding], probe: &ServerProbe) -> Option<&'stat
         return Some("is unreachable");
     }
 
-    let has_finding = |name| findings.iter().any(|it| it.name == name && it.node == probe.address);
-    OBSTACLES.into_iter().find(|(name, _)| has_finding(*name)).map(|(_, effect)| effect)
+    let found = OBSTACLES.into_iter().find(|(name, _)| has_finding(findings, probe, name));
+    found.map(|(_, effect)| effect)
+}
+
+fn has_finding(findings: &[PreflightFinding], probe: &ServerProbe, name: &str) -> bool {
+    findings.iter().any(|it| it.name == name && it.node == probe.address)
 }
 
 fn is_member(probe: &ServerProbe) -> bool {

@@ -225,11 +225,18 @@ class Recipe(ServiceTest):
 
         self.token(self.serve(*self.advised_flags(service.url)))
 
-    def test_a_service_with_a_replica_needs_min_replicas_to_write(self):
-        service = Service(self.sandbox, IMITATIONS["elasticache"])
+    def with_replica(self, profile: Profile) -> Service:
+        service = Service(self.sandbox, profile)
         _, replica = start_server(self.sandbox, Profile())
         replica.slaveof(LOCALHOST, service.server_port)
         wait_until(lambda: service.admin.info().get("slave0", {}).get("state") == "online", "the replica connects")
+        return service
+
+    def test_a_service_with_a_replica_grants_locks(self) -> None:
+        self.assert_grants(self.with_replica(IMITATIONS["elasticache"]))
+
+    def test_a_service_that_does_not_list_its_replica_needs_min_replicas_to_write(self) -> None:
+        service = self.with_replica(replace(IMITATIONS["elasticache"], info={"slave0": None}))
         self.assert_refuses(service, "min-replicas-to-write")
 
         service.admin.config_set("min-replicas-to-write", 1)

@@ -134,7 +134,7 @@ async fn a_lease_renewed_on_the_old_primary_ends_before_the_next_grant() {
 
     let request = AcquireRequest { ttl: seconds(3), ..request_for("job") };
     let lease = granted(&mut old_side.client().await, request.clone()).await;
-    // A real isolated primary stops by itself within the margin.
+    // The override keeps the old primary voting, so that only the margin protects the lease.
     let renewals =
         renew_until(old_side.client().await, lease.lock_id, ttl, Instant::now() + margin);
     let renewals = tokio::spawn(renewals);

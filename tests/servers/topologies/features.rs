@@ -155,8 +155,7 @@ async fn watch_reports_no_grant_for_a_refused_attempt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_a_gap_and_follows_its_slot() {
     let cluster = start_cluster(3, 1);
-    let proxy =
-        bootstrap_and_serve(&format!("{}?slots=5000", cluster.url()), &ALLOW_UNFENCED).await;
+    let proxy = bootstrap_and_serve(&format!("{}?slots=5000", cluster.url()), &[]).await;
     let watchers = key_in(5_000, "redlockd:watchers");
     let mut events = watch_all(&proxy).await;
 

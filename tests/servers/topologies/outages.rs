@@ -172,7 +172,7 @@ async fn measure(
     on_idle: impl FnOnce(),
 ) -> Effect {
     let (mut servers, url) = Servers::start(setup, event).await;
-    let proxy = bootstrap_and_serve(&url, &[flags, &ALLOW_UNFENCED].concat()).await;
+    let proxy = bootstrap_and_serve(&url, flags).await;
 
     let mut command = redlockd();
     command.args(["run", "--server", &proxy.url(), "job", "--", "sleep", "1000"]);

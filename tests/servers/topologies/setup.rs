@@ -51,12 +51,13 @@ async fn one_url_is_the_whole_setup() {
 }
 
 #[test]
-fn check_warns_about_the_old_primary_of_the_only_lock_slot() {
+fn check_explains_what_stops_the_old_primary_of_the_only_lock_slot() {
     let cluster = start_cluster(3, 1);
     let url = format!("{}?slots=16383", cluster.url());
 
     let check = run_on_nodes("check", &url, &["--nodes-timeout", "10s"]);
-    assert_contains(&check.stdout, &["Set min-replicas-to-write 1"]);
+    assert_contains(&check.stdout, &["replicas: locking stops 20s after"]);
+    assert!(!check.stdout.contains("unfenced-primary"), "{}", check.stdout);
 }
 
 #[test]

@@ -13,6 +13,7 @@ const MAX_SEEDS: u64 = 200;
 /// `None` accepts any invariant.
 const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("old-primary-is-not-excluded", RunVariant::Deployments, Some("exclusion")),
+    ("old-primaries-keep-voting", RunVariant::Deployments, Some("exclusion")),
     ("no-failover-margin", RunVariant::Deployments, Some("exclusion")),
     ("record-is-read-only-afterwards", RunVariant::Deployments, Some("exclusion")),
     ("recovery-covers-one-prefix", RunVariant::Deployments, Some("exclusion")),

@@ -6,6 +6,7 @@ mod clock_tokens;
 mod cluster_id_races;
 mod eviction_baseline;
 mod full_server;
+mod replicas;
 mod rollouts;
 mod token_floor;
 mod unsafe_servers;
@@ -41,6 +42,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         clock_step::scenarios(),
         clock_tokens::scenarios(),
         unsafe_servers::scenarios(),
+        replicas::scenarios(),
     ]
     .concat()
 }

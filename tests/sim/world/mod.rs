@@ -175,6 +175,8 @@ pub struct WorldState {
     pub topology: topology::Topology,
     /// The proxies whose file has `on_data_loss = "resume"`.
     pub resuming_proxies: BTreeSet<usize>,
+    /// The `nodes.failover_margin` of starting proxies.
+    pub failover_margin: Duration,
     /// The checks that starting proxies do not enforce. By default, a server with an `allkeys`
     /// policy grants locks, so that runs test the detection of its evictions.
     pub lifted_checks: Vec<SafetyCheck>,
@@ -295,6 +297,7 @@ impl World {
             has_changed_list: false,
             topology: Default::default(),
             resuming_proxies: BTreeSet::new(),
+            failover_margin: proxy::FAILOVER_MARGIN,
             lifted_checks: vec![SafetyCheck::Eviction],
             bootstrap_commands: BTreeSet::new(),
             seen_tokens: Default::default(),
@@ -383,14 +386,32 @@ impl World {
         self.point_hostname(proxy, node, node + self.size.nodes + 1);
     }
 
-    /// Promotes the spare server of `node`, as a replica with `data`. The old primary keeps running,
-    /// and no hostname changes.
+    /// Gives every node a replica, and restarts the proxies with a failover margin that is long
+    /// enough to stop old primaries. Returns once the nodes store their replica flags.
+    pub async fn attach_replicas(self: &Arc<Self>) {
+        {
+            let state = &mut *self.shared.state();
+            state.failover_margin = proxy::FENCING_MARGIN;
+            for host in &mut state.sites[..self.size.nodes] {
+                host.server.replica.is_connected = true;
+            }
+        }
+        for number in 0..self.size.proxies {
+            self.proxy(number).kill();
+            self.install_proxy(Proxy::start(self, number, false));
+        }
+        self.shared.sleep(Duration::from_secs(3)).await;
+    }
+
+    /// Promotes the spare server of `node`, as a replica with `data`. The old primary keeps running
+    /// without its replica, and no hostname changes.
     pub fn promote_replica(&self, node: usize, data: Snapshot) {
         let replica = node + self.size.nodes + 1;
         self.shared.fault(format!("node {node}"), "its replica is promoted", Duration::ZERO);
         let sites = &mut self.shared.state().sites;
         // After a total loss, tokens restart from the clock, so the replica's must not be behind.
         sites[replica].clock = sites[node].clock;
+        sites[node].server.replica.is_cut_off = true;
         sites[replica].server.fail_over(data, &format!("promoted-{node}"));
     }
 

@@ -67,8 +67,7 @@ impl Server {
     }
 
     fn replication_info(&self) -> String {
-        let replicas = u8::from(self.has_replica);
-        let mut info = format!("role:master\r\nconnected_slaves:{replicas}\r\n");
+        let mut info = format!("role:master\r\n{}", self.replica.info());
         if !self.hides_replid {
             let replid2 = self.replid2.as_deref().unwrap_or("0");
             info += &format!("master_replid:{}\r\nmaster_replid2:{replid2}\r\n", self.replid);

@@ -3,9 +3,11 @@
 //! See `docs/design/protocol/membership.md`, "Preflight checks".
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::MembershipView;
-use super::preflight::{EVICTION, REPLICATION_ID};
+use super::preflight::{EVICTION, REPLICATION_ID, UNFENCED_PRIMARY};
+use super::replicas::ReplicaState;
 use super::unsafe_server::EvictionSettings;
 use crate::quorum::NodeIndex;
 
@@ -16,17 +18,20 @@ pub enum SafetyCheck {
     Eviction,
     /// A server that can fail over unnoticed grants no lock.
     ReplicationId,
+    /// Servers whose replicas may all have been promoted do not vote.
+    UnfencedPrimary,
 }
 
 impl SafetyCheck {
     /// Every check.
-    pub const ALL: [Self; 2] = [Self::Eviction, Self::ReplicationId];
+    pub const ALL: [Self; 3] = [Self::Eviction, Self::ReplicationId, Self::UnfencedPrimary];
 
     /// Returns the check's name in findings and in `allow_unsafe`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Eviction => EVICTION,
             Self::ReplicationId => REPLICATION_ID,
+            Self::UnfencedPrimary => UNFENCED_PRIMARY,
         }
     }
 }
@@ -36,6 +41,8 @@ impl SafetyCheck {
 pub struct ServerState {
     /// The settings that decide which keys a full server evicts.
     pub eviction: EvictionSettings,
+    /// The server's replicas.
+    pub replicas: ReplicaState,
 }
 
 impl MembershipView {
@@ -57,8 +64,9 @@ impl MembershipView {
         safety.policy_at_connect = eviction_policy;
     }
 
-    /// Applies the safety checks to the reply to a probe.
-    pub fn on_server_state(&mut self, node: NodeIndex, state: &ServerState) {
+    /// Applies the safety checks to the reply to a probe that was sent at `sent`.
+    pub fn on_server_state(&mut self, node: NodeIndex, state: &ServerState, sent: Duration) {
+        self.on_replicas(node, &state.replicas, sent);
         self.review_hazard(node, &state.eviction);
     }
 

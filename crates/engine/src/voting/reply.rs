@@ -95,6 +95,8 @@ pub enum Reply {
     Notes(Vec<(Arc<str>, u64)>),
     /// The node's replication state and the input of the safety checks, from `INFO`.
     Replication(ReplicationInfo, Box<ServerState>),
+    /// The `run_id` of the process that a replica has followed. Empty if there is none.
+    ReplicaFlag(Arc<str>),
     /// The counter server needs a new block of fencing tokens: it has too few left, or no block.
     NoBlock {
         /// The counter server's Redis `run_id`.

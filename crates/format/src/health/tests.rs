@@ -20,7 +20,7 @@ fn node(number: usize, state: NodeState, cause: NodeCause) -> NodeStatus {
         role: NodeRole::Lock.into(),
         state: state.into(),
         cause: cause.into(),
-        detail: "detail".into(),
+        detail: if state == NodeState::Up { "" } else { "detail" }.into(),
         reason: "why".into(),
         ..NodeStatus::default()
     }
@@ -292,4 +292,14 @@ fn the_next_step_addresses_the_most_urgent_node() {
     assert!(step(vec![in_group]).contains("confirm-stopped --group eu r2:6379`"));
     assert!(step(vec![restarted.clone(), promoted]).contains("confirm-stopped r2:6379`"));
     assert!(step(vec![restarted, down(3)]).starts_with("Start the Redis server at r3:6379"));
+}
+
+#[test]
+fn the_warning_of_a_node_that_is_up_is_a_problem() {
+    let up = node(1, NodeState::Up, NodeCause::Unspecified);
+    let nodes = vec![NodeStatus { detail: "it has lost its replica".into(), ..up }];
+
+    let summary = summarize_nodes(&list(&["default"], Vec::new(), nodes));
+    assert_eq!(summary.level, HealthLevel::Fair);
+    assert_eq!(summary.problems, ["r1:6379 is up, but it has lost its replica"]);
 }

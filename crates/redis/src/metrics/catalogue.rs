@@ -318,6 +318,11 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "1 if the node's quarantine cannot start, because its old server may still grant locks.",
     ),
     (
+        "redlock_node_replica_lost",
+        MetricKind::Gauge,
+        "1 if the node has lost its replica. Locking stops if that is true of every reachable node.",
+    ),
+    (
         "redlock_node_clock_offset_seconds",
         MetricKind::Gauge,
         "Offset of a node's wall clock from the proxy's. Positive if the node is ahead.",

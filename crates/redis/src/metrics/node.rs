@@ -24,6 +24,7 @@ pub struct NodeMetrics {
     evicted_keys: Counter,
     lossless_failovers: Counter,
     awaits_old_server: Gauge,
+    replica_lost: Gauge,
     clock_offset: Gauge,
     clock_drift: Gauge,
     listening: Gauge,
@@ -121,6 +122,7 @@ impl NodeMetrics {
                 node_labels(address)
             ),
             awaits_old_server: gauge!("redlock_node_awaiting_old_server", node_labels(address)),
+            replica_lost: gauge!("redlock_node_replica_lost", node_labels(address)),
             clock_offset: gauge!("redlock_node_clock_offset_seconds", node_labels(address)),
             clock_drift: gauge!("redlock_node_clock_drift_ratio", node_labels(address)),
             listening: gauge!("redlock_node_listening", node_labels(address)),
@@ -197,6 +199,11 @@ impl NodeMetrics {
     /// Records whether the node waits for its previous server to stop.
     pub fn awaits_old_server(&self, is_waiting: bool) {
         self.awaits_old_server.set(u8::from(is_waiting));
+    }
+
+    /// Records whether the node has lost its replica.
+    pub fn replica_lost(&self, is_lost: bool) {
+        self.replica_lost.set(u8::from(is_lost));
     }
 
     /// Sets the gauges for the node's clock offset, in seconds, and clock drift, in seconds per

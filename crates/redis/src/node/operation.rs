@@ -7,12 +7,14 @@ use std::slice;
 use std::sync::Arc;
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
-use redlockd_engine::membership::MembershipRecordChange;
+use redlockd_engine::membership::{MembershipRecordChange, ReplicaFlagAction};
 use redlockd_engine::operations::long_hold::HoldWrite;
 use redlockd_engine::recovery::resync_writes::ResyncOp;
 
 use super::operands::NodeTimestamp;
-use super::reserved_keys::{BALLOT_KEY, HOLD_INDEX_KEY, RECORD_KEY, TOMBSTONE_KEY};
+use super::reserved_keys::{
+    BALLOT_KEY, HOLD_INDEX_KEY, RECORD_KEY, REPLICA_FLAG_KEY, TOMBSTONE_KEY,
+};
 
 pub use super::operands::{Key, ReleaseNotification};
 
@@ -414,6 +416,8 @@ pub enum Operation {
     ProbeWrites { key: Key, probed_key: Key, has_quorum_counter: bool },
     /// Reads or updates the decision to commit or abort a migration.
     Ballot { key: Key, request: Arc<str> },
+    /// Updates and reads the flag that a replica has followed the server.
+    ReplicaFlag { key: Key, action: ReplicaFlagAction },
     /// Updates and reads the server's identity.
     Identity { key: Key, packed_update: Arc<str> },
     /// Reads one page of the hold index.
@@ -521,6 +525,7 @@ impl Operation {
             | Self::TestPermissions { key, .. }
             | Self::ProbeWrites { key, .. }
             | Self::Ballot { key, .. }
+            | Self::ReplicaFlag { key, .. }
             | Self::Identity { key, .. }
             | Self::ReadHoldIndex { key, .. }
             | Self::UpdateHoldIndex { key, .. }
@@ -717,6 +722,11 @@ impl Operation {
     /// They are ordered by latest expiry first. The page starts at offset `skip`.
     pub fn read_tombstones(skip: usize) -> Self {
         Self::ReadTombstones { key: TOMBSTONE_KEY.into(), skip: skip.to_string().into() }
+    }
+
+    /// Builds the operation that applies `action` to the server's replica flag.
+    pub fn replica_flag(action: ReplicaFlagAction) -> Self {
+        Self::ReplicaFlag { key: REPLICA_FLAG_KEY.into(), action }
     }
 
     /// Builds the operation that reads or updates the decision to commit or abort a migration.

@@ -17,6 +17,10 @@ pub const COUNTERS_KEY: &str = "redlockd:fence:buckets";
 /// `redlockd_engine::nodes::node_identity`).
 pub(crate) const IDENTITY_KEY: &str = "redlockd:identity";
 
+/// The Redis key that stores the `run_id` of a server that a replica has followed (see
+/// `redlockd_engine::membership::ReplicaFlag`).
+pub const REPLICA_FLAG_KEY: &str = "redlockd:replicated";
+
 /// The Redis key that stores a baseline for the server's `evicted_keys` statistic, as
 /// `RUN_ID COUNT`. A count above the baseline means new data loss.
 ///

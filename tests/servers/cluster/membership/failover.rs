@@ -128,7 +128,6 @@ async fn promote_behind_gate(cluster: &Cluster, flags: &[&str]) -> (Proxy, Fault
     let gate = FaultGate::in_front_of(cluster.nodes[0].port).await;
     let urls = [&[gate.url()], &cluster.urls()[1..]].concat();
     let builder = cluster.proxy().urls(&urls).flags(&max_ttl_flags("1s")).flags(flags);
-    let builder = builder.flags(&ALLOW_UNFENCED);
     builder.bootstrap().await;
     let proxy = builder.start().await;
 
@@ -183,7 +182,7 @@ async fn a_failback_whose_traces_redis_has_cleared_counts_as_data_loss() {
     replicate(&replica, node).await;
     node.cli(&["CONFIG", "SET", "repl-backlog-ttl", "1"]);
 
-    cluster.proxy().flags(&ALLOW_UNFENCED).bootstrap().await;
+    cluster.proxy().bootstrap().await;
     let proxy = cluster.proxy().start().await;
 
     wait_for_replicated_record(&replica, node).await;
@@ -219,21 +218,11 @@ async fn a_failover_to_a_first_replica_is_detected_without_a_probe() {
 }
 
 #[tokio::test]
-async fn the_only_node_needs_min_replicas_and_its_cost_is_explained() {
+async fn the_cost_of_min_replicas_is_explained() {
     let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
-    let node = &cluster.nodes[0];
-    let replica = Redis::start(&[]);
-    replicate(&replica, node).await;
+    cluster.nodes[0].cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    assert_not_granted(&proxy, "job").await;
 
-    let is_advised = || {
-        let output = redlockd().args(["check", "--nodes-urls", &node.url()]).output().unwrap();
-        CommandOutput::from(output).stdout.contains("Set min-replicas-to-write 1")
-    };
-    assert!(is_advised());
-    node.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    assert!(!is_advised());
-
-    drop(replica);
     until("the readiness probe to name the cause", || async {
         let (status, text) = proxy.http_get("/readyz").await;
         (status == 503 && text.contains("start a replica")).then_some(())
@@ -241,34 +230,69 @@ async fn the_only_node_needs_min_replicas_and_its_cost_is_explained() {
     .await;
 }
 
+fn check_output(node: &Redis) -> String {
+    let output = redlockd().args(["check", "--nodes-urls", &node.url()]).output().unwrap();
+    CommandOutput::from(output).stdout
+}
+
+async fn wait_for_replica_flag(node: &Redis) {
+    until("the replica flag", || async {
+        (node.cli(&["GET", "redlockd:replicated"]) == node.info("run_id")).then_some(())
+    })
+    .await;
+}
+
 #[tokio::test]
-async fn an_unfenced_primary_prevents_only_the_first_use() {
+async fn a_lost_replica_is_reported_and_stops_locking_until_it_is_confirmed() {
     let cluster = Deployment::nodes(1).patient().without_bootstrap();
     let node = &cluster.nodes[0];
     let replica = Redis::start(&[]);
     replicate(&replica, node).await;
+    assert_contains(&check_output(node), &["replicas: locking stops 20s after"]);
 
-    let advice = ["unsafe unfenced-primary", "min-replicas-to-write 1", &ALLOW_UNFENCED.join(" ")];
-    for words in
-        [&["bootstrap"][..], &["serve", "--listen=127.0.0.1:0", "--metrics-listen=127.0.0.1:0"]]
-    {
-        let output = redlockd().args(words).args(["--nodes-urls", &node.url()]).output().unwrap();
-        assert_contains(&CommandOutput::from(output).stderr, &advice);
-    }
-
-    node.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     cluster.proxy().bootstrap().await;
-    node.cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
-    wait_for_replicated_record(&replica, node).await;
+    let proxy = cluster.proxy().start().await;
+    wait_for_replica_flag(node).await;
 
-    // The roles swap while no proxy runs.
+    drop(replica);
+    proxy.wait_for_log("server has lost its replica").await;
+    assert_eq!(proxy.metric_sum("redlock_node_replica_lost", "").await, 1.0);
+    assert_contains(&run(&proxy, &["nodes"]).stdout, &["lost its replica"]);
+    assert_contains(&check_output(node), &["warning lost-replica"]);
+
+    // A proxy that has never seen the replica has no evidence at all.
+    let restarted = cluster.proxy().spawn().await;
+    let command = "redlockd nodes confirm-stopped";
+    let words = super::remedies::quoted_remedy(&restarted, 0, command).await;
+    assert_not_granted(&restarted, "job").await;
+
+    assert_contains(&run(&proxy, &[&words[1], &words[2], &words[3]]).stdout, &["confirmed"]);
+    restarted.ready().await;
+    granted(&mut restarted.client().await, long_lease("other")).await;
+}
+
+#[tokio::test]
+async fn only_a_promoted_server_drops_the_replica_flag() {
+    let mut cluster = Deployment::nodes(1).patient().without_bootstrap();
+    let replica = Redis::start(&[]);
+    replicate(&replica, &cluster.nodes[0]).await;
+    cluster.proxy().bootstrap().await;
+    let proxy = cluster.proxy().start().await;
+    wait_for_replica_flag(&cluster.nodes[0]).await;
+
+    let has_flag = |server: &Redis| server.cli(&["EXISTS", "redlockd:replicated"]) == "1";
+    until("the flag to be replicated", || async { has_flag(&replica).then_some(()) }).await;
     promote(&replica);
-    replicate(node, &replica).await;
-    let name = format!("127.0.0.1:{}", node.port);
-    let flags = ["--nodes-urls", &replica.url(), "--nodes-names", &name];
-    let proxy = Proxy::builder().flags(&flags).patient().spawn().await;
-    proxy.wait_for_log("warning unfenced-primary").await;
-    wait_for_quarantine(&proxy, 0).await;
+    drop(proxy);
+
+    cluster.nodes[0].cli(&["SAVE"]);
+    cluster.nodes[0].kill();
+    cluster.nodes[0].restart();
+    assert_contains(&check_output(&cluster.nodes[0]), &["warning lost-replica"]);
+
+    let flags = ["--nodes-urls", &replica.url(), "--nodes-names", &cluster.nodes[0].address()];
+    let _proxy = Proxy::builder().flags(&flags).patient().spawn().await;
+    until("the flag to be dropped", || async { (!has_flag(&replica)).then_some(()) }).await;
 }
 
 #[tokio::test]

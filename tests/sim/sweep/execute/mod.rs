@@ -151,7 +151,7 @@ impl<'a> Run<'a> {
     async fn prepare(&self) -> Result<(), Vacuous> {
         if let Some((site, fault)) = self.fault() {
             let server = &mut self.cluster.world.shared.state().sites[site].server;
-            server.has_replica = matches!(fault, Fault::Failover(_) | Fault::Failback);
+            server.replica.is_connected = matches!(fault, Fault::Failover(_) | Fault::Failback);
             server.forbids_config = fault == Fault::HiddenFailover;
         }
         self.cluster.sleep_ms(STEP_MS).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlockd_engine::membership::{RecoveryReason, VoteStatus};
+use redlockd_engine::membership::{LostReplica, RecoveryReason, VoteStatus};
 use redlockd_redis::metrics::NodeMetrics;
 use redlockd_redis::node::ServerInfo;
 use redlockd_redis::node::link::LinkObserver;
@@ -27,7 +27,7 @@ impl NodeObserver {
 /// allow the node to vote.
 pub(in crate::coordinator) fn no_vote_reason(status: &VoteStatus) -> Option<&'static str> {
     match status {
-        VoteStatus::Voting | VoteStatus::Unsafe(_) => None,
+        VoteStatus::Voting | VoteStatus::Unsafe(_) | VoteStatus::LostReplica(_) => None,
         VoteStatus::New { .. } => Some(RecoveryReason::Missing.as_str()),
         VoteStatus::Quarantined { reason, .. } | VoteStatus::Recovering { reason, .. } => {
             Some(reason.as_str())
@@ -101,7 +101,9 @@ impl LinkObserver for NodeObserver {
                 warn!(node, status = %status.describe(node), "node cannot vote")
             }
             VoteStatus::Standby(_) => info!(node, %status, "node cannot vote yet"),
-            VoteStatus::Unfit(_) => error!(node, %status, "node cannot vote"),
+            VoteStatus::Unfit(_) | VoteStatus::LostReplica(_) => {
+                error!(node, %status, "node cannot vote")
+            }
             VoteStatus::Unsafe(_) => error!(node, %status, "node only renews and releases leases"),
         }
     }
@@ -135,6 +137,15 @@ impl LinkObserver for NodeObserver {
         match error.map(explain_refusal) {
             Some(why) => warn!(node, %why, "server rejects writes, so it cannot grant new locks"),
             None => info!(node, "server accepts writes again"),
+        }
+    }
+
+    fn on_lost_replica(&self, loss: Option<&LostReplica>) {
+        let node = self.metrics.address();
+        self.metrics.replica_lost(loss.is_some());
+        match loss {
+            Some(why) => warn!(node, %why, "server has lost its replica"),
+            None => info!(node, "server is no longer known to lack its replica"),
         }
     }
 

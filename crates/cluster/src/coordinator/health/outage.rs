@@ -150,7 +150,9 @@ impl Coordinator {
     fn first_failed_safety_check(&self, check: ReadinessCheck) -> Option<String> {
         let mut failing = self.links.iter().filter(|link| link.is_up() && !check.accepts(link));
         failing.find_map(|link| match link.status().vote_status? {
-            status @ VoteStatus::Unsafe(_) => Some(format!("{} is {status}", link.address())),
+            status @ (VoteStatus::Unsafe(_) | VoteStatus::LostReplica(_)) => {
+                Some(format!("{} is {status}", link.address()))
+            }
             _ => None,
         })
     }

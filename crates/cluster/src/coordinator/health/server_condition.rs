@@ -40,9 +40,13 @@ impl ServerStatusSnapshot {
         matches!(&self.status.reachability, Reachability::Down(error) if error.failure.is_login_refused())
     }
 
-    /// Returns the server's health and the reason for it. The reason is empty if the server is up.
+    /// Returns the server's health and the reason for it. For a server that is up, the reason
+    /// describes a lost replica, and is otherwise empty.
     pub fn condition(&self) -> (ServerHealth, String) {
-        self.condition_with(VoteStatus::describe)
+        match (self.condition_with(VoteStatus::describe), &self.status.lost_replica) {
+            ((ServerHealth::Up, _), Some(loss)) => (ServerHealth::Up, loss.to_string()),
+            (condition, _) => condition,
+        }
     }
 
     /// Returns the reason of [`Self::condition`] without the state and the remaining time.
@@ -87,8 +91,10 @@ impl ServerStatusSnapshot {
             (
                 Reachability::Up,
                 Some(
-                    status
-                    @ (VoteStatus::Standby(_) | VoteStatus::Unfit(_) | VoteStatus::Unsafe(_)),
+                    status @ (VoteStatus::Standby(_)
+                    | VoteStatus::Unfit(_)
+                    | VoteStatus::Unsafe(_)
+                    | VoteStatus::LostReplica(_)),
                 ),
             ) => (ServerHealth::Unfit, describe(status, &self.address)),
             (Reachability::Up, Some(status)) => {

@@ -87,7 +87,9 @@ fn the_wait_starts_only_when_the_old_primary_cannot_be_in_a_quorum() {
 
 #[test]
 fn a_node_that_has_failed_over_too_does_not_exclude_the_old_primary() {
-    for (nodes, reachable, waits) in [(5, 4, true), (5, 5, false), (3, 2, false), (2, 2, false)] {
+    // An unreachable node could vouch for the old primaries, even if they are a majority.
+    let cases = [(5, 4, true), (5, 5, false), (3, 2, true), (3, 3, false), (2, 2, false)];
+    for (nodes, reachable, waits) in cases {
         let mut failover = Failover::new(nodes, 1);
         failover.world.members.on_connected(
             1,

@@ -9,8 +9,10 @@ fn evicting(policy: &str) -> ServerState {
         has_memory_limit: true,
         reports_evictions: true,
     };
-    ServerState { eviction }
+    ServerState { eviction, ..ServerState::default() }
 }
+
+const CHECKS: [SafetyCheck; 2] = [SafetyCheck::Eviction, SafetyCheck::ReplicationId];
 
 fn enforcing(checks: impl IntoIterator<Item = SafetyCheck>) -> TestCluster {
     let mut world = TestCluster::new(&format_1_record(RUN));
@@ -22,7 +24,7 @@ fn enforcing(checks: impl IntoIterator<Item = SafetyCheck>) -> TestCluster {
 impl TestCluster {
     /// Reports a probe of the first node, and returns that node's hazard.
     fn hazard_after(&mut self, state: &ServerState) -> Option<Hazard> {
-        self.members.on_server_state(0, state);
+        self.members.on_server_state(0, state, self.now);
         self.members.hazard(0)
     }
 }
@@ -45,7 +47,7 @@ fn only_a_policy_that_leaves_no_evidence_is_a_hazard() {
 
 #[test]
 fn every_probe_decides_anew_and_the_node_keeps_its_vote() {
-    let mut world = enforcing(SafetyCheck::ALL);
+    let mut world = enforcing(CHECKS);
     assert_eq!(world.hazard_after(&evicting("allkeys-lfu")), Some(Hazard::HiddenEviction));
     assert_eq!(world.members.vote_status(0, world.now), VoteStatus::Unsafe(Hazard::HiddenEviction));
     assert!(world.batch(0), "renewals need the vote");
@@ -61,7 +63,7 @@ fn every_probe_decides_anew_and_the_node_keeps_its_vote() {
 
 #[test]
 fn the_policy_from_config_get_applies_if_info_has_none() {
-    let mut world = enforcing(SafetyCheck::ALL);
+    let mut world = enforcing(CHECKS);
     world.members.on_settings(0, false, Some("allkeys-lru".into()));
     assert_eq!(world.hazard_after(&evicting("noeviction")), None);
 
@@ -78,7 +80,7 @@ fn a_missing_replication_id_is_a_hazard_if_the_server_may_have_replicas() {
         ("", false, false, None),
         ("r", true, true, None),
     ] {
-        let mut world = enforcing(SafetyCheck::ALL);
+        let mut world = enforcing(CHECKS);
         let info = ReplicationInfo { has_others, ..replication(replid, false) };
         world.members.on_connected(0, RUN.into(), info, world.now);
         world.members.on_settings(0, refuses_config, None);
@@ -100,11 +102,11 @@ fn an_override_lifts_only_its_own_check() {
 
 #[test]
 fn resume_lifts_the_checks() {
-    let mut configured = enforcing(SafetyCheck::ALL);
+    let mut configured = enforcing(CHECKS);
     configured.members.configure_identity(None, DataLossPolicy::Resume);
     assert_eq!(configured.hazard_after(&evicting("allkeys-lru")), None);
 
-    let mut stored = enforcing(SafetyCheck::ALL);
+    let mut stored = enforcing(CHECKS);
     stored.members.set_data_loss_policy(DataLossPolicy::Resume);
     assert_eq!(stored.hazard_after(&evicting("allkeys-lru")), None);
     stored.members.set_data_loss_policy(DataLossPolicy::Wait);

@@ -156,6 +156,7 @@ fn order_of(op: &Operation) -> OrderingConstraint {
         | Operation::ReleaseShared { .. }
         | Operation::RenewShared { .. }
         | Operation::Inspect { .. }
+        | Operation::ReplicaFlag { .. }
         | Operation::WriterIntent { .. }
         | Operation::WriteNote { .. }
         | Operation::WriteMetadata { before: None, .. } => OrderingConstraint::PerKey,

@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use redlock_types::text::format_duration;
-use redlockd_engine::membership::VoteStatus;
+use redlockd_engine::membership::{LostReplica, VoteStatus};
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::voting::reply::Reply;
 use redlockd_engine::waiting::backoff::Backoff;
@@ -130,6 +130,8 @@ pub trait LinkObserver: Send + Sync + 'static {
     fn on_evictions(&self, _keys: u64) {}
     /// Reports that the server has begun to reject writes, or with `None` accepts them again.
     fn on_write_refusal(&self, _error: Option<&str>) {}
+    /// Reports that the server has lost its replica, or with `None` that this is resolved.
+    fn on_lost_replica(&self, _loss: Option<&LostReplica>) {}
 }
 
 /// A snapshot of a node's connection, queue and vote status.
@@ -158,6 +160,8 @@ pub struct LinkStatus {
     pub votes_lost: u64,
     /// The server's error message, if it currently rejects writes.
     pub write_error: Option<Arc<str>>,
+    /// The description of a lost replica, even if the node still votes.
+    pub lost_replica: Option<LostReplica>,
 }
 
 #[derive(Debug, Default)]
@@ -178,6 +182,8 @@ struct LinkState {
     no_vote: Option<VoteStatus>,
     votes_lost: u64,
     losses: LossHistory,
+    /// Whether the observer has received a lost replica last.
+    has_lost_replica: bool,
 }
 
 /// The managed connection to one Redis node, with its operation queue and subscriptions.
@@ -372,6 +378,7 @@ impl NodeLink {
     pub fn status(&self) -> LinkStatus {
         let now = self.env.now();
         let vote_status = self.membership.as_ref().map(|membership| membership.vote_status(now));
+        let lost_replica = self.membership.as_ref().and_then(MembershipHandle::lost_replica);
         let wall_us =
             self.env.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         let clock = self
@@ -401,6 +408,7 @@ impl NodeLink {
             in_flight: state.in_flight,
             restarts: state.restarts,
             write_error: self.writes.refused(),
+            lost_replica,
         }
     }
 
@@ -651,6 +659,7 @@ impl NodeLink {
             Arc::new(DiscardReplyHandler),
             now,
         );
+        let max_pause = self.queue_replica_probe(membership, now);
         if membership.may_be_new() {
             self.queue.submit(
                 Operation::Inspect { key: COUNTERS_KEY.into() },
@@ -667,11 +676,26 @@ impl NodeLink {
         }
 
         let pause = if membership.has_recovering_nodes() {
-            self.timing.probe_interval.min(RECOVERY_PROBE_INTERVAL)
+            max_pause.min(RECOVERY_PROBE_INTERVAL)
         } else {
-            self.timing.probe_interval
+            max_pause
         };
         self.env.sleep_until(now + pause)
+    }
+
+    /// Queues the due update of the replica flag, and reports a lost replica. Returns the longest
+    /// time until the next probe.
+    fn queue_replica_probe(&self, membership: &MembershipHandle, now: Instant) -> Duration {
+        let loss = membership.lost_replica();
+        let was_lost = std::mem::replace(&mut self.state().has_lost_replica, loss.is_some());
+        if was_lost != loss.is_some() {
+            self.observer.on_lost_replica(loss.as_ref());
+        }
+
+        let Some(probe) = membership.replica_probe() else { return self.timing.probe_interval };
+        let update = Operation::replica_flag(probe.action);
+        self.queue.submit(update, Arc::new(DiscardReplyHandler), now);
+        self.timing.probe_interval.min(probe.max_pause)
     }
 }
 

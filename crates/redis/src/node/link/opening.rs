@@ -67,7 +67,7 @@ impl NodeLink {
         self.verify_identity(&*connection, &probe).await?;
         self.register_server(&probe)?;
         if let Some(membership) = &self.membership {
-            membership.on_first_probe(&probe.settings, &connection.server_state());
+            membership.on_first_probe(&probe.settings, &connection.server_state(), started);
         }
 
         connection.on_accepted();

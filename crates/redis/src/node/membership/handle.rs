@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redlockd_engine::membership::{
-    MembershipRecordChange, MembershipView, ServerState, VoteStatus,
+    LostReplica, MembershipRecordChange, MembershipView, ReplicaFlagAction, ReplicaProbe,
+    ServerState, VoteStatus,
 };
 use redlockd_engine::nodes::clock_step::ClockSample;
 use redlockd_engine::nodes::node_identity::{
@@ -66,10 +67,15 @@ impl MembershipHandle {
     }
 
     /// Applies the safety checks to a new connection. Call this before its first batch.
-    pub(in crate::node) fn on_first_probe(&self, settings: &ServerSettings, state: &ServerState) {
+    pub(in crate::node) fn on_first_probe(
+        &self,
+        settings: &ServerSettings,
+        state: &ServerState,
+        sent: Instant,
+    ) {
         self.update(|view, node| {
             view.on_settings(node, settings.append_only.is_none(), settings.eviction.clone());
-            view.on_server_state(node, state);
+            view.on_server_state(node, state, self.elapsed(sent));
         });
     }
 
@@ -172,8 +178,9 @@ impl MembershipHandle {
             match reply {
                 Reply::Replication(replication, state) => {
                     members.on_replication(self.node, replication.clone());
-                    members.on_server_state(self.node, state);
+                    members.on_server_state(self.node, state, sent);
                 }
+                Reply::ReplicaFlag(flag) => members.on_replica_flag(self.node, flag, sent),
                 Reply::Counted { number }
                 | Reply::HandedOver { number: Some(number), .. }
                 | Reply::Counters { base: number, .. } => members.on_token(*number, received),
@@ -311,7 +318,20 @@ impl MembershipHandle {
     /// Returns whether the node may vote, according to its latest reply.
     pub(crate) fn may_vote(&self) -> bool {
         let members = self.membership.members();
-        members.votes_in(self.node, members.quorum())
+        members.votes_in(self.node, members.quorum()) && !members.may_be_old_primary(self.node)
+    }
+
+    /// See [`MembershipView::replica_probe`].
+    pub(in crate::node) fn replica_probe(&self) -> Option<ReplicaProbe> {
+        let mut probe = self.membership.members().replica_probe(self.node)?;
+        if self.membership.is_read_only() && probe.action != ReplicaFlagAction::Refresh {
+            probe.action = ReplicaFlagAction::Read;
+        }
+        Some(probe)
+    }
+
+    pub(in crate::node) fn lost_replica(&self) -> Option<LostReplica> {
+        self.membership.members().lost_replica(self.node)
     }
 
     pub(crate) fn is_unsafe(&self) -> bool {

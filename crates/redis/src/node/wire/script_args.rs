@@ -3,7 +3,7 @@
 //! [`super::script_replies`] decodes the scripts' replies.
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
-use redlockd_engine::membership::MembershipRecordChange;
+use redlockd_engine::membership::{MembershipRecordChange, ReplicaFlagAction};
 use redlockd_engine::recovery::resync_writes::ResyncOp;
 
 use crate::node::reserved_keys::{BLOCK_KEY, RECORD_KEY};
@@ -144,10 +144,21 @@ fn opcode(op: &Operation) -> &'static str {
         Operation::ProbeWrites { .. } => "y",
         Operation::Identity { .. } => "j",
         Operation::Ballot { .. } => "b",
+        Operation::ReplicaFlag { .. } => "z",
         Operation::ReadHoldIndex { .. } => "i",
         Operation::UpdateHoldIndex { .. } => "g",
         Operation::WriteHold { .. } => "o",
         Operation::ScanHolders { .. } => "m",
+    }
+}
+
+fn flag_action(action: ReplicaFlagAction) -> &'static str {
+    match action {
+        ReplicaFlagAction::Read => "read",
+        ReplicaFlagAction::Set => "set",
+        ReplicaFlagAction::Refresh => "refresh",
+        ReplicaFlagAction::Disown => "disown",
+        ReplicaFlagAction::Clear => "clear",
     }
 }
 
@@ -264,6 +275,7 @@ fn encode_one<'a>(op: &'a Operation, args: &mut Vec<ScriptArg<'a>>) {
         | Operation::ReadHoldIndex { cursor: argument, .. }
         | Operation::UpdateHoldIndex { packed_members: argument, .. }
         | Operation::ScanHolders { cursor: argument, .. } => args.push(Text(argument)),
+        Operation::ReplicaFlag { action, .. } => args.push(Text(flag_action(*action))),
         Operation::Check { value, .. } => args.push(text(value)),
         Operation::Inspect { .. } | Operation::Replication { .. } => {}
     }

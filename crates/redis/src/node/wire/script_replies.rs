@@ -140,6 +140,10 @@ fn entry(op: &Operation, raw: RespValue) -> Reply {
             decode_handover(&list)
         }
         (Operation::ReadCounters { .. }, RespValue::List(list)) => decode_buckets(&list),
+        (Operation::ReplicaFlag { .. }, RespValue::List(list)) => match &list[..] {
+            [RespValue::Bytes(flag)] => Reply::ReplicaFlag(lossy_text(flag)),
+            _ => server_error(format!("the node returned an invalid replica flag: {list:?}")),
+        },
 
         (Operation::Release { .. } | Operation::ReleaseShared { .. }, RespValue::List(list)) => {
             match list[..] {

@@ -119,6 +119,7 @@ const RARE_OPERATIONS: &str = join_lua![
     "clock_step.lua",
     "migration_ballot.lua",
     "identity.lua",
+    "replica_flag.lua",
     "permissions.lua",
     "write_probe.lua"
 ];

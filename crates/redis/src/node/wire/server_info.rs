@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::membership::preflight::FailureCause;
-use redlockd_engine::membership::{EvictionSettings, ReplicationInfo, ServerState};
+use redlockd_engine::membership::{
+    EvictionSettings, ListedReplica, ReplicaState, ReplicationInfo, ServerState,
+};
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
 
 use super::resp::{RespReply, RespValue};
@@ -112,7 +114,33 @@ pub(in crate::node) fn parse_server_state<'a>(
         has_memory_limit: field("maxmemory") != Some("0"),
         reports_evictions: field("evicted_keys").is_some(),
     };
-    ServerState { eviction }
+    ServerState { eviction, replicas: parse_replicas(field) }
+}
+
+fn parse_replicas<'a>(field: impl Fn(&str) -> Option<&'a str>) -> ReplicaState {
+    let connected = field("connected_slaves").and_then(|count| count.parse().ok()).unwrap_or(0);
+    let lines = (0..connected).map_while(|number| field(&format!("slave{number}")));
+
+    // Redis 7.0 and later also set `master_replid2` when a primary restarts from a snapshot.
+    let sign_of_replica = field("total_net_repl_input_bytes").or_else(|| field("master_replid2"));
+    ReplicaState {
+        connected,
+        listed: lines.filter_map(parse_replica).collect(),
+        offset: field("master_repl_offset").and_then(|offset| offset.parse().ok()),
+        has_backlog: field("repl_backlog_active") == Some("1"),
+        has_been_replica: sign_of_replica.is_some_and(|text| text.bytes().any(|b| b != b'0')),
+    }
+}
+
+/// Parses a value such as `ip=10.0.0.2,port=6379,state=online,offset=42,lag=0`.
+fn parse_replica(line: &str) -> Option<ListedReplica> {
+    let value = |name| line.split(',').find_map(|pair| pair.strip_prefix(name));
+    Some(ListedReplica {
+        port: value("port=")?.parse().ok()?,
+        is_online: value("state=")? == "online",
+        offset: value("offset=")?.parse().ok()?,
+        lag_seconds: value("lag=")?.parse().ok()?,
+    })
 }
 
 /// Parses the `CONFIG GET` replies for `SETTINGS`.
@@ -157,7 +185,36 @@ pub(in crate::node) fn first_text(reply: &RespValue) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::field;
+    use super::*;
+
+    fn replicas(info: &str) -> ReplicaState {
+        parse_replicas(|name| field(info, name))
+    }
+
+    #[test]
+    fn replicas_are_readable_only_with_the_fields_of_redis() {
+        let line = "slave0:ip=10.0.0.2,port=6380,state=online,offset=42,lag=1,type=replica";
+        let state = replicas(&format!("connected_slaves:1\r\n{line}\r\nmaster_repl_offset:50"));
+        let replica = ListedReplica { port: 6380, is_online: true, offset: 42, lag_seconds: 1 };
+        assert!(!state.is_unreadable());
+        assert_eq!((state.listed, state.offset), (vec![replica], Some(50)));
+
+        for rest in [line, "master_repl_offset:50", "slave0:a,6380,online\nmaster_repl_offset:50"] {
+            assert!(replicas(&format!("connected_slaves:1\n{rest}")).is_unreadable(), "{rest}");
+        }
+    }
+
+    #[test]
+    fn a_restart_from_a_snapshot_is_no_promotion() {
+        for (info, has_been_replica) in [
+            ("master_replid2:a0\ntotal_net_repl_input_bytes:0", false),
+            ("master_replid2:00\ntotal_net_repl_input_bytes:170", true),
+            ("master_replid2:a0", true),
+            ("master_replid2:00", false),
+        ] {
+            assert_eq!(replicas(info).has_been_replica, has_been_replica, "{info}");
+        }
+    }
 
     #[test]
     fn a_field_matches_only_a_whole_name_at_the_start_of_a_line() {
