@@ -81,6 +81,8 @@ pub const ALL: &[(&str, &str)] = &[
      "a node list change and the recovery of one of its nodes wait for each other forever"),
     ("old-primary-is-not-excluded",
      "a promoted replica votes although the old primary can still be in a quorum"),
+    ("old-primaries-keep-voting",
+     "old primaries keep voting in a partition, although their replicas have been promoted"),
     ("no-failover-margin",
      "a promoted replica votes too early, because the old primary kept renewing leases after the \
       failover"),
