@@ -16,6 +16,7 @@ mod node_under_test;
 mod operations;
 mod random;
 mod real_servers;
+mod replica_flag;
 mod resync;
 mod scan;
 mod shared_locks;
