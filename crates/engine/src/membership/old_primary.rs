@@ -1,7 +1,7 @@
 //! Stops the votes of old primaries, without a setting on the servers.
 //!
-//! A primary cannot tell a dead replica from a promoted one. A node *vouches* for its group while it
-//! has no replica flag, or while a replica acknowledges its writes. If none has done so for two
+//! A primary cannot tell a dead replica from a promoted one. A node *vouches* for its group while
+//! it has no replica flag, or while a replica acknowledges its writes. If none has done so for two
 //! thirds of the failover margin, all of them may have been replaced, and their votes stop.
 //!
 //! See `docs/design/protocol/recovery.md`, "Stopping old primaries".

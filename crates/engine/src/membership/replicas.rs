@@ -74,7 +74,7 @@ pub enum ReplicaFlag {
 }
 
 impl ReplicaFlag {
-    /// Interprets the stored `text`, which is empty if the flag is missing, for the process `run_id`.
+    /// Interprets the stored `text` for the process `run_id`. A missing flag is empty.
     pub fn of(text: &str, run_id: &str, state: &ReplicaState) -> Self {
         if text.is_empty() {
             Self::Absent

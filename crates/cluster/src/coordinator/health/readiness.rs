@@ -55,7 +55,8 @@ impl TokenReceiver for ProbeTokenReceiver {
     }
 }
 
-/// Makes each server's periodic test write need the same Redis permissions as an acquire.
+/// Makes each server's periodic test write need the same Redis permissions as an acquire, a
+/// renewal and a release.
 pub(in crate::coordinator) fn configure_write_probes(
     links: &[Arc<NodeLink>],
     counter: &FencingCounter,

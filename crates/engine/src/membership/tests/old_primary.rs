@@ -132,7 +132,8 @@ fn a_server_without_replicas_is_read_once_and_never_written() {
 
 #[test]
 fn only_a_responding_replica_that_can_be_promoted_sets_the_flag() {
-    let changes: [(fn(&mut ReplicaState), bool); 5] = [
+    type Change = fn(&mut ReplicaState);
+    let changes: [(Change, bool); 5] = [
         (|state| state.listed[0].lag_seconds = 2, true),
         (|state| state.listed[0].lag_seconds = 3, false),
         (|state| state.listed[0].port = 0, false),

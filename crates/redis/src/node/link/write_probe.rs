@@ -29,8 +29,8 @@ pub(crate) struct WriteProbe(Mutex<WriteProbeState>);
 
 #[derive(Debug, Default)]
 struct WriteProbeState {
-    /// The operation that tests every command that an acquire needs. If `None`, only `SET` is
-    /// tested.
+    /// The operation that tests every command that an acquire, a renewal and a release need. If
+    /// `None`, only `SET` is tested.
     acquire_test: Option<Operation>,
     refused: Option<Arc<str>>,
     /// Whether any test write has succeeded.
