@@ -45,7 +45,7 @@ const DEPLOYMENT_KEYS: [&str; 9] = [
 ];
 
 /// The other keys with a fixed name that a proxy or the `bare` target writes.
-const OTHER_KEYS: [&str; 12] = [
+const OTHER_KEYS: [&str; 13] = [
     RECORD_KEY,
     "redlockd:about:probe",
     "redlockd:bench:tokens",
@@ -57,6 +57,7 @@ const OTHER_KEYS: [&str; 12] = [
     "redlockd:holds:marked",
     "redlockd:identity",
     "redlockd:migration",
+    "redlockd:replicated",
     "redlockd:trial",
 ];
 
