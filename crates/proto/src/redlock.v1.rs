@@ -3450,7 +3450,7 @@ pub struct NodeStatus {
     /// Current health of the server.
     #[prost(enumeration = "NodeState", tag = "3")]
     pub state: i32,
-    /// Reason why the server is not up. Empty if it is.
+    /// Reason why the server is not up. If it is up, a warning that it has lost its replica, or empty.
     #[prost(string, tag = "4")]
     pub detail: ::prost::alloc::string::String,
     /// Product and version reported by the server, such as `redis 7.0.15`. Empty if unknown.
@@ -3722,10 +3722,10 @@ pub struct ChangeHoldResponse {
     #[prost(bool, tag = "1")]
     pub changed: bool,
 }
-/// Statement that a node's old server is stopped.
+/// Statement that a node's old server or lost replica is stopped.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmStoppedRequest {
-    /// Name, address or URL of the recovering node, from the proxy's configuration.
+    /// Name, address or URL of the node, from the proxy's configuration.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
     /// Group of the node. Default (empty): `default`.
@@ -3738,7 +3738,8 @@ pub struct ConfirmStoppedRequest {
 /// Result of `ConfirmStopped`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmStoppedResponse {
-    /// Whether the node was waiting for its old server. If not, nothing was changed.
+    /// Whether the node was waiting for its old server, or had lost its replica. If not, nothing was
+    /// changed.
     #[prost(bool, tag = "1")]
     pub was_waiting: bool,
     /// Remaining time of the node's quarantine. Absent if the node is not in quarantine.
@@ -4039,7 +4040,7 @@ pub enum NodeState {
     Silent = 2,
     /// Not connected.
     Down = 3,
-    /// Connected, but unsuitable for use. `detail` gives the reason.
+    /// Connected, but unable to grant locks. `detail` gives the reason.
     Unfit = 4,
     /// Suspended after several consecutive timeouts. The proxy sends only probes until one succeeds in
     /// time.
@@ -5380,7 +5381,7 @@ pub mod recovery_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Lets an operator supply facts about a recovering node that no proxy can observe.
+    /// Lets an operator supply facts about a node that no proxy can observe.
     #[derive(Debug, Clone)]
     pub struct RecoveryServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5462,8 +5463,9 @@ pub mod recovery_service_client {
             self
         }
         /// States that the server from which a node has taken over, such as the old primary after a
-        /// failover, is stopped. The node's quarantine then starts at once. If the old server still runs,
-        /// two clients can hold the same lock. Safe to retry.
+        /// failover, is stopped. The node's quarantine then starts at once. For a node that has lost its
+        /// replica, states that the replica is stopped, so that the node votes without one. If the other
+        /// server still runs, two clients can hold the same lock. Safe to retry.
         ///
         /// Errors:
         ///
@@ -5511,8 +5513,9 @@ pub mod recovery_service_server {
     #[async_trait]
     pub trait RecoveryService: std::marker::Send + std::marker::Sync + 'static {
         /// States that the server from which a node has taken over, such as the old primary after a
-        /// failover, is stopped. The node's quarantine then starts at once. If the old server still runs,
-        /// two clients can hold the same lock. Safe to retry.
+        /// failover, is stopped. The node's quarantine then starts at once. For a node that has lost its
+        /// replica, states that the replica is stopped, so that the node votes without one. If the other
+        /// server still runs, two clients can hold the same lock. Safe to retry.
         ///
         /// Errors:
         ///
@@ -5526,7 +5529,7 @@ pub mod recovery_service_server {
             tonic::Status,
         >;
     }
-    /// Lets an operator supply facts about a recovering node that no proxy can observe.
+    /// Lets an operator supply facts about a node that no proxy can observe.
     #[derive(Debug)]
     pub struct RecoveryServiceServer<T> {
         inner: Arc<T>,

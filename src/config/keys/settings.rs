@@ -247,7 +247,8 @@ settings! {
         parser: Text(parse::failover_margin),
         default: "30s",
         help: "How long an old primary may stay writable after a failover, 0s to 1h. It delays the \
-               quarantine of a promoted replica. A value of 30s or more is raised to twice the \
+               quarantine of a promoted replica. Locking stops if every node is without its \
+               replicas for two thirds of it. A value of 30s or more is raised to twice the \
                cluster-node-timeout",
     }
 
