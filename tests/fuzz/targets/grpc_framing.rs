@@ -14,6 +14,8 @@ mod body_limit;
 mod fair_reader;
 #[path = "../../../crates/server/src/grpc/http_version.rs"]
 mod http_version;
+#[path = "../../../crates/server/src/grpc/lock_paths.rs"]
+mod lock_paths;
 #[path = "../../../crates/server/src/grpc/memory_budget.rs"]
 mod memory_budget;
 #[path = "../../../crates/server/src/grpc/timeout.rs"]
