@@ -144,14 +144,6 @@ async fn renewal_extends_the_keys_and_never_shortens_them() {
     for node in &cluster.nodes {
         assert!(node.pttl("orders/42").unwrap() > 60_000, "a renewal has shortened a key");
     }
-
-    // Without a TTL the proxy's default counts.
-    match renew(&mut client, &held.lock_id, None).await {
-        Renewed::Renewed(renewed) => {
-            assert!(std_duration(renewed.validity) <= Duration::from_millis(9_978))
-        }
-        Renewed::Lost(lost) => panic!("{lost:?}"),
-    }
 }
 
 #[tokio::test]
