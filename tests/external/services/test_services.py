@@ -243,6 +243,17 @@ class Recipe(ServiceTest):
         wait_until(lambda: service.admin.info().get("min_slaves_good_slaves"), "the primary accepts writes")
         self.assert_grants(service)
 
+    def test_a_service_that_does_not_list_its_replica_is_refused_if_it_responds_after_the_start(self) -> None:
+        profile = replace(IMITATIONS["elasticache"], info={"slave0": None})
+        service, port = self.with_replica(profile), self.sandbox.reserve_port()
+        proxy = ServiceProxy(self.sandbox, f"redis://{LOCALHOST}:{port}")
+        proxy.start()
+        wait_until(lambda: "down" in proxy.run("nodes").stdout, "the proxy runs without its node")
+
+        self.sandbox.callback(Gateway(profile, port, service.server_port, None).close)
+        wait_until(lambda: proxy.process.poll() is not None, "the proxy exits")
+        self.assertIn("unsafe unfenced-primary", self.log())
+
 
 class Guards(ServiceTest):
     def test_an_anonymous_server_works_only_alone_under_resume(self):
