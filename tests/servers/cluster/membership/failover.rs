@@ -256,7 +256,13 @@ async fn a_lost_replica_is_reported_and_stops_locking_until_it_is_confirmed() {
 
     drop(replica);
     proxy.wait_for_log("server has lost its replica").await;
-    assert_eq!(proxy.metric_sum("redlock_node_replica_lost", "").await, 1.0);
+    let wait_for_gauge = async |value: f64| {
+        until("the gauge of lost replicas", || async {
+            (proxy.metric_sum("redlock_node_replica_lost", "").await == value).then_some(())
+        })
+        .await;
+    };
+    wait_for_gauge(1.0).await;
     assert_contains(&run(&proxy, &["nodes"]).stdout, &["lost its replica"]);
     assert_contains(&check_output(node), &["warning lost-replica"]);
 
@@ -269,6 +275,7 @@ async fn a_lost_replica_is_reported_and_stops_locking_until_it_is_confirmed() {
     assert_contains(&run(&proxy, &[&words[1], &words[2], &words[3]]).stdout, &["confirmed"]);
     restarted.ready().await;
     granted(&mut restarted.client().await, long_lease("other")).await;
+    wait_for_gauge(0.0).await;
 }
 
 #[tokio::test]

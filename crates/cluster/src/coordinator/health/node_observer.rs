@@ -142,7 +142,6 @@ impl LinkObserver for NodeObserver {
 
     fn on_lost_replica(&self, loss: Option<&LostReplica>) {
         let node = self.metrics.address();
-        self.metrics.replica_lost(loss.is_some());
         match loss {
             Some(why) => warn!(node, %why, "server has lost its replica"),
             None => info!(node, "server is no longer known to lack its replica"),
