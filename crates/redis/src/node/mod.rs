@@ -193,6 +193,11 @@ pub trait Connection: Send + Sync {
         self.planner()?.monitor.evicted_keys()
     }
 
+    /// Returns whether the server has stored an eviction baseline, so that scripts mark ended holds.
+    fn marks_holds(&self) -> bool {
+        self.planner().is_some_and(|planner| planner.monitor.has_eviction_baseline())
+    }
+
     /// Returns whether [`Connection::execute_overlapping`] may be used while other calls are in
     /// flight.
     fn allows_overlap(&self) -> bool {

@@ -77,6 +77,25 @@ async fn a_policy_that_changes_later_is_detected() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_policy_that_changes_later_soon_protects_the_existing_holds() {
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let node = &cluster.nodes[0];
+    assert_eq!(run(&proxy, &["hold", "daily", "--for", "9h", "--reason", "done"]).code, 0);
+    // A repair has read the new hold, so the next one would be due in ten minutes.
+    until("the repair", || async {
+        (proxy.metric_sum("redlock_hold_index_entries", "").await > 0.0).then_some(())
+    })
+    .await;
+
+    enable_eviction(node);
+    until("the marks to become reliable", || async {
+        (node.cli(&["EXISTS", "redlockd:holds:marked"]) == "1").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_policy_change_with_an_eviction_is_detected_by_a_proxy_that_starts_later() {
     let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     hold_on_first(2, &cluster, &proxy, "job").await;

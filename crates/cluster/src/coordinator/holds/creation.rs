@@ -269,11 +269,13 @@ impl Coordinator {
     }
 
     /// Returns a counter that changes when a long hold is granted or deleted, or when a voting node
-    /// might have missed a write.
+    /// might have missed a write. It also changes when a node starts to mark ended holds, because a
+    /// recovery relies on those marks only after a repair.
     pub(crate) fn hold_activity(&self) -> u32 {
         self.voters()
             .iter()
-            .map(|node| self.links[node].failed_calls())
+            .map(|node| &self.links[node])
+            .map(|link| link.failed_calls().wrapping_add(link.marks_holds().into()))
             .fold(self.hold_changes.load(Ordering::Relaxed), u32::wrapping_add)
     }
 

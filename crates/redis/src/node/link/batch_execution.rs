@@ -262,6 +262,7 @@ impl NodeLink {
         {
             let keys = self.state().losses.on_evicted_keys(total, now);
             self.observer.on_evictions(keys);
+            self.marks_holds.store(connection.marks_holds(), Ordering::Relaxed);
         }
     }
 

@@ -201,6 +201,7 @@ pub struct NodeLink {
     /// The number of consecutive calls that have timed out.
     consecutive_timeouts: AtomicU32,
     failed_calls: AtomicU32,
+    marks_holds: AtomicBool,
     call_timed_out: Notify,
     change: Arc<MembershipUpdateHandler>,
     writes: Arc<WriteProbe>,
@@ -289,6 +290,7 @@ impl NodeLink {
             subscription: Subscription::default(),
             consecutive_timeouts: AtomicU32::new(0),
             failed_calls: AtomicU32::new(0),
+            marks_holds: AtomicBool::new(false),
             call_timed_out: Notify::new(),
             change,
             writes: Arc::default(),
@@ -328,6 +330,11 @@ impl NodeLink {
     /// Returns the number of calls that have failed or timed out. The number wraps around.
     pub fn failed_calls(&self) -> u32 {
         self.failed_calls.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the server can evict keys, so that its scripts mark the holds that they end.
+    pub fn marks_holds(&self) -> bool {
+        self.marks_holds.load(Ordering::Relaxed)
     }
 
     /// Returns `host:port` or the socket path, for display.

@@ -128,6 +128,10 @@ impl DataLossDetector {
         self.evictions().latest
     }
 
+    pub(in crate::node) fn has_eviction_baseline(&self) -> bool {
+        self.evictions().has_baseline
+    }
+
     pub(in crate::node) fn tolerate_evictions(&self, is_tolerated: bool) {
         self.tolerates_evictions.store(is_tolerated, Ordering::Relaxed);
     }
