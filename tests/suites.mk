@@ -28,7 +28,7 @@ SLOW_SUITES = \
   $(SLOW_NODE) tools/run-ignored slow $(SUITE) $(QUICK_BINARIES) $(OTHER_BINARIES) \; \
   $(SLOW_NODE) RUST_TEST_THREADS=3 tools/run-ignored 'slow fault run' $(SUITE) --test servers \; \
   $(SLOW_NODE) TEST_PORTABLE_PLATFORM=1 $(SUITE) --test servers -- cli::run:: cli::terminal:: cli::dev:: cli::failures:: \
-    cli::filters:: cli::nested_runs:: cli::unread_stderr:: \; \
+    cli::leftovers:: cli::nested_runs:: cli::stop_signals:: cli::unread_stderr:: \; \
   SLOW_NODE_SEED= $(SUITE) --test clients \; \
   $(SLOW_NODE) $(SUITE) --bins --test load --test topologies \; \
   $(SUITE) --doc \;

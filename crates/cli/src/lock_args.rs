@@ -1,5 +1,7 @@
 //! The lock options that `acquire` and `run` share.
 
+use std::sync::LazyLock;
+
 use clap::Args;
 
 /// Command-line options that describe the lock to acquire, shared by `acquire` and `run`. Each
@@ -35,7 +37,9 @@ impl LockArgs {
     /// Returns the label that identifies the lock holder: the value of `--owner`, or
     /// `user@host:pid`.
     pub(crate) fn owner(&self) -> String {
-        self.owner.clone().unwrap_or_else(default_owner)
+        // Looking up the user can need the network.
+        static DEFAULT: LazyLock<String> = LazyLock::new(default_owner);
+        self.owner.as_ref().unwrap_or_else(|| &DEFAULT).clone()
     }
 }
 

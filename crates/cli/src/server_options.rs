@@ -84,6 +84,12 @@ impl ServerOptions {
         Proxy::parse_all(&self.list(), self.credentials()).map_err(connect_error)
     }
 
+    /// Returns the cluster IDs in the last response from these proxies, separated by commas. The
+    /// result is empty until a response has had any.
+    pub(crate) fn cluster_ids(&self) -> String {
+        self.proxies().iter().flatten().find_map(Proxy::cluster_ids).unwrap_or_default()
+    }
+
     /// Returns an error if this client's own credentials or TLS settings rule out every proxy.
     pub(crate) fn credential_error(&self) -> Option<CliError> {
         let problems: Option<Vec<_>> =

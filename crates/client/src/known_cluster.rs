@@ -58,6 +58,10 @@ impl KnownCluster {
         self.state().ids.is_some()
     }
 
+    pub(crate) fn ids(&self) -> Option<HeaderValue> {
+        self.state().ids.clone()
+    }
+
     /// Records a response other than a refusal, and its cluster header.
     pub(crate) fn on_served(&self, ids: Option<&HeaderValue>) {
         let mut state = self.state();

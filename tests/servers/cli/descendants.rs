@@ -7,13 +7,16 @@ use nix::unistd::Pid;
 use redlockd_cli::platform;
 
 use super::run::{run_command, run_job, spawn_run, wait_for_line, wait_for_process_exit};
-use super::{DONE, assert_succeeded};
+use super::{DONE, TEMPORARY, assert_succeeded};
 use crate::support::*;
+
+/// The flags with which `run` soon terminates a leftover process.
+const SHORT_HOLD: [&str; 6] = ["--ttl", "1m", "--max-hold", "4s", "--grace", "200ms"];
 
 /// Asserts that the leftover process printed nothing, and that `run` named it as `program`.
 #[track_caller]
 fn assert_terminated(output: &CommandOutput, program: &str) {
-    assert_eq!(output.code, DONE, "{}", output.stderr);
+    assert_eq!(output.code, TEMPORARY, "{}", output.stderr);
     assert_eq!(output.stdout, "");
 
     let report = format!("terminated the processes that the command left running: {program}");
@@ -33,7 +36,7 @@ async fn a_process_whose_main_thread_has_exited_is_terminated() {
     assert!(Command::new("cc").args(flags).arg(&worker).status().unwrap().success());
     let deployment = Deployment::nodes(1).patient().start().await;
 
-    let output = run_job(&deployment.proxy, &[], &[worker.to_str().unwrap()]);
+    let output = run_job(&deployment.proxy, &SHORT_HOLD, &[worker.to_str().unwrap()]);
 
     assert_terminated(&output, "worker");
 }
@@ -114,8 +117,7 @@ async fn run_in_namespaces(setup: &str, script: &str) -> Option<CommandOutput> {
     }
 
     let deployment = Deployment::nodes(1).patient().start().await;
-    let flags = ["--ttl", "1m", "--grace", "200ms"];
-    let run = run_command(&[&deployment.proxy], &flags, &["sh", "-c", script]);
+    let run = run_command(&[&deployment.proxy], &SHORT_HOLD, &["sh", "-c", script]);
 
     // `cat` keeps the namespace alive for as long as a leftover process can print.
     let outer = format!(r#"set -o pipefail; ({setup}; exec "$@") | cat"#);
@@ -184,13 +186,14 @@ fn with_foreign_proc(caller: &str) -> String {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
 async fn the_group_is_terminated_and_reaped_although_proc_belongs_to_another_namespace() {
-    let setup = with_foreign_proc(r#"pid=$("$@") && ! kill -0 $pid 2> /dev/null"#);
+    let setup = with_foreign_proc(r#"pid=$("$@"); [ $? = 75 ] && ! kill -0 $pid 2> /dev/null"#);
 
     for prelude in ["", "trap '' TERM;"] {
         let script = format!("{prelude} sleep 600 > /dev/null 2>&1 & echo $!");
         let Some(output) = run_in_namespaces(&setup, &script).await else { return };
 
-        assert_succeeded(&output);
+        assert_eq!(output.code, DONE, "{}", output.stderr);
+        assert_contains(&output.stderr, &["terminated the processes"]);
     }
 }
 

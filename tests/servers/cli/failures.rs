@@ -141,7 +141,7 @@ async fn descendants_outside_the_process_group_are_terminated() {
         );
         let output = run_job(
             &proxy,
-            &["--grace", "100ms"],
+            &["--max-hold", "3s", "--grace", "100ms"],
             &["sh", "-c", &script, "x", file.to_str().unwrap()],
         );
 
@@ -175,7 +175,8 @@ async fn leftover_processes_are_killed_although_run_wakes_up_late() {
         format!("sh -c '{leftover}' \"$1\" & while [ ! -s \"$1\" ]; do sleep 0.01; done; exit 3");
     let command = ["sh", "-c", &script, "x", file.to_str().unwrap()];
 
-    let mut run = spawn_run(&[&deployment.proxy], &["--ttl", "1m", "--grace", "1s"], &command);
+    let flags = ["--ttl", "1m", "--max-hold", "5s", "--grace", "1s"];
+    let mut run = spawn_run(&[&deployment.proxy], &flags, &command);
     let pid = wait_for_line(&file).await;
     until("`run` to stop or exit", || async {
         process_state(run.id()).starts_with(['T', 'Z']).then_some(())

@@ -315,8 +315,8 @@ async fn leftover_processes_are_terminated_before_the_release() {
     let file = directory.path().join("pid");
 
     let script = r#"sh -c 'trap "" TERM; echo $$ > "$1"; while :; do sleep 0.05; done' x "$1" & while [ ! -s "$1" ]; do sleep 0.01; done; exit 3"#;
-    let output =
-        run_job(&proxy, &["--grace", "200ms"], &["sh", "-c", script, "x", file.to_str().unwrap()]);
+    let flags = ["--max-hold", "4s", "--grace", "200ms"];
+    let output = run_job(&proxy, &flags, &["sh", "-c", script, "x", file.to_str().unwrap()]);
 
     assert_failed(
         &output,

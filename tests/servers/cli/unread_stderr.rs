@@ -20,7 +20,10 @@ async fn a_message_about_leftovers_does_not_keep_the_marker_from_being_stored() 
     let deployment = Deployment::nodes(1).patient().start().await;
     let flags = ["--once-per", "month"];
 
-    let (mut run, _reader) = spawn_unread(&deployment.proxy, &flags, &["sh", "-c", "sleep 600 &"]);
+    // The helper outlives the lock, and ends with `run`.
+    let script = "while kill -0 $REDLOCK_RUN 2> /dev/null; do sleep 0.1; done &";
+    let with_close = [&flags[..], &["--close"]].concat();
+    let (mut run, _reader) = spawn_unread(&deployment.proxy, &with_close, &["sh", "-c", script]);
 
     assert_eq!(run.wait_for_exit().await.code(), Some(DONE));
     assert_failed(&run_job(&deployment.proxy, &flags, &["echo", "ran"]), CONFLICT, &["is done"]);

@@ -1,14 +1,10 @@
 //! Connects `redlockd run` to its `run-child` process through inherited sockets.
 
 use std::io::{self, Read, Write};
-use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use nix::libc;
+use super::{inherit_descriptor, pass_descriptor};
 
 /// One end of a socket that carries integers.
 pub(crate) struct ChildSocket(pub(super) UnixStream);
@@ -19,17 +15,7 @@ impl ChildSocket {
     /// This process keeps that end open until `command` is dropped.
     pub(crate) fn attach(command: &mut Command, variable: &str) -> io::Result<Self> {
         let (own, other) = UnixStream::pair()?;
-        command.env(variable, other.as_raw_fd().to_string());
-
-        let keep_open = move || {
-            fcntl(&other, FcntlArg::F_SETFD(FdFlag::empty()))?;
-            Ok(())
-        };
-        // SAFETY: the closure runs between fork and exec. It neither allocates nor takes a lock.
-        #[allow(unsafe_code)]
-        unsafe {
-            command.pre_exec(keep_open);
-        }
+        pass_descriptor(command, variable, other.into());
         Ok(Self(own))
     }
 
@@ -37,15 +23,7 @@ impl ChildSocket {
     ///
     /// Call it once for each `variable`, before the process starts a thread.
     pub(crate) fn inherit(variable: &str) -> Option<Self> {
-        let descriptor: RawFd = std::env::var(variable).ok()?.parse().ok()?;
-        // SAFETY: no other thread reads the environment. The descriptor is open if `fcntl` succeeds,
-        // and only the removed variable refers to it.
-        #[allow(unsafe_code)]
-        unsafe {
-            std::env::remove_var(variable);
-            Errno::result(libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC)).ok()?;
-            Some(Self(UnixStream::from_raw_fd(descriptor)))
-        }
+        inherit_descriptor(variable).map(|descriptor| Self(descriptor.into()))
     }
 
     pub(crate) fn send(&self, number: i32) -> io::Result<()> {

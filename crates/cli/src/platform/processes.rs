@@ -7,7 +7,7 @@ use std::process::Command;
 use std::{fmt, fs};
 
 use nix::sys::signal::{SigSet, Signal};
-use nix::unistd::{Pid, getpgid, getpgrp, getpid};
+use nix::unistd::{Pid, getpgid, getpid};
 #[cfg(target_os = "linux")]
 use procfs::{ProcResult, process::Process};
 
@@ -89,11 +89,11 @@ pub(crate) fn parent_of(pid: Pid) -> Option<Pid> {
     find(pid).map(|(process, _)| process.parent)
 }
 
-/// Returns whether `pid` has started this process, directly or through others.
-pub(crate) fn is_ancestor(pid: Pid) -> bool {
+/// Returns whether `ancestor` has started the running process `pid`, directly or through others.
+pub(crate) fn descends_from(pid: Pid, ancestor: Pid) -> bool {
     // Without a subreaper, only the process group connects an orphan to its ancestors.
-    let stand_in = if is_portable() { getpgrp() } else { getpid() };
-    descendants(pid, &[]).iter().any(|process| [getpid(), stand_in].contains(&process.pid))
+    let stand_in = if is_portable() { getpgid(Some(pid)).unwrap_or(pid) } else { pid };
+    descendants(ancestor, &[]).iter().any(|process| [pid, stand_in].contains(&process.pid))
 }
 
 /// Returns whether `/proc` belongs to the PID namespace of this process.
@@ -107,8 +107,8 @@ pub(super) fn group_members(group: Pid) -> Vec<ProcessInfo> {
     running.map(|(process, _)| process).filter(|process| process.group == group).collect()
 }
 
-/// Returns the running descendants of this process, which must be a subreaper. Omits those in
-/// `excluded` and their descendants.
+/// Returns the running descendants of this process, which must be a subreaper. Parents come before
+/// their children. Omits those in `excluded` and their descendants.
 ///
 /// Reading the whole process table of a busy machine would delay SIGKILL beyond the end of a lease.
 /// This function does that only if the kernel lacks `CONFIG_PROC_CHILDREN`.
@@ -237,7 +237,7 @@ mod tests {
         let mut processes = run_ps(&["-A"]).into_iter().map(|(process, _)| process);
         let ps = processes.find(|it| it.parent == getpid() && it.program == "ps").unwrap();
 
-        assert_ne!(ps.group, getpgrp());
+        assert_ne!(ps.group, nix::unistd::getpgrp());
     }
 
     #[test]

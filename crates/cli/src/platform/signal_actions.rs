@@ -7,6 +7,12 @@ use nix::libc;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, kill, sigaction};
 use nix::unistd::{Pid, getppid};
 
+/// The signal that precedes a broadcast to a nested `run`, which must not forward what its
+/// descendants have already received. By default, a process ignores it.
+pub(super) const BROADCAST_MARK: Signal = Signal::SIGURG;
+
+static HAS_BROADCAST_MARK: AtomicBool = AtomicBool::new(false);
+
 /// Returns whether this process ignores `signal`.
 pub fn is_ignored(signal: Signal) -> bool {
     // SAFETY: all zeros are a valid `sigaction`. Without a new action, the call only writes the
@@ -49,6 +55,25 @@ pub(crate) fn is_resumed_during(work: impl FnOnce()) -> bool {
     work();
     remove_handler(Signal::SIGCONT);
     IS_RESUMED.load(Ordering::SeqCst)
+}
+
+/// Installs the handler that [`take_broadcast_mark`] needs.
+///
+/// A stream of signals would not show that the mark has arrived before the signal that it marks.
+pub(crate) fn listen_for_broadcast_mark() {
+    extern "C" fn record(_: libc::c_int) {
+        HAS_BROADCAST_MARK.store(true, Ordering::SeqCst);
+    }
+
+    let action = SigAction::new(SigHandler::Handler(record), SaFlags::SA_RESTART, SigSet::empty());
+    // SAFETY: the handler only writes to an atomic.
+    #[allow(unsafe_code)]
+    let _ = unsafe { sigaction(BROADCAST_MARK, &action) };
+}
+
+/// Returns whether an outer `run` has sent the last signal to all descendants of this process too.
+pub(crate) fn take_broadcast_mark() -> bool {
+    HAS_BROADCAST_MARK.swap(false, Ordering::SeqCst)
 }
 
 /// Makes this process pass each SIGCHLD on to its parent.

@@ -1,21 +1,37 @@
 //! Support for a `redlockd run` command that is started by another `redlockd run`.
 //!
 //! If the outer `run` already holds the requested lock, the inner `run` does not acquire it,
-//! because waiting for its own ancestor would deadlock. This is safe because the outer `run`
-//! terminates all its descendants before its lease expires.
+//! because waiting for its own ancestor would deadlock. It borrows the lock instead. This is safe
+//! because the outer `run` waits for its borrowers, or terminates them before its lease expires.
 
-use nix::unistd::Pid;
+use std::os::fd::OwnedFd;
+
+use nix::unistd::{Pid, getpid};
 use redlock_types::text;
+use redlockd_format::lock;
 
-use super::RunArgs;
-use crate::platform::is_ancestor;
-use crate::{CliError, ExitCode};
+use super::enclosing_locks::{self, Cluster};
+use super::{RunArgs, borrowers, exec_wrapper};
+use crate::platform::descends_from;
+use crate::{CliError, ExitCode, hold_lookup};
 
-/// Maximum number of lock IDs that a nested `redlockd run` reports to the proxy for deadlock
-/// detection.
-///
-/// These are the IDs of the locks that the outer `redlockd run` processes hold.
-pub(super) const MAX_ENCLOSING_LOCKS: usize = 64;
+/// The permission to run a command under the lock of an outer `run`.
+pub(super) struct BorrowedLock {
+    /// The connection to the outer `run`, or `None` if that has no socket.
+    connection: Option<OwnedFd>,
+}
+
+impl BorrowedLock {
+    /// Replaces this process with the command. Returns only if that fails.
+    pub(super) fn exec(self, args: &RunArgs) -> CliError {
+        match check_token(args) {
+            Ok(()) => {
+                exec_wrapper::exec_command(&args.command, self.connection.filter(|_| !args.close))
+            }
+            Err(error) => error,
+        }
+    }
+}
 
 /// Returns the lock mode to export to the command as `REDLOCK_MODE`.
 pub(super) fn mode(args: &RunArgs) -> &'static str {
@@ -31,26 +47,76 @@ pub(super) fn servers(args: &RunArgs) -> Vec<String> {
     args.server.proxies().iter().flatten().map(ToString::to_string).collect()
 }
 
-/// Returns whether an outer `redlockd run` process already holds the requested lock, according to
-/// the environment variables that it set.
-pub(super) fn is_held(args: &RunArgs) -> bool {
+/// Borrows the lock of the outer `run`, if that covers the request and the addresses show that it
+/// is in the same cluster.
+pub(super) async fn borrow_by_address(args: &RunArgs) -> Result<Option<BorrowedLock>, CliError> {
+    if is_covered(args) && has_outer_address(args) { borrow(args).await } else { Ok(None) }
+}
+
+/// Borrows the lock of an outer `run` that has other addresses for the same cluster. Call it once a
+/// proxy has responded.
+pub(super) async fn borrow_by_cluster_id(args: &RunArgs) -> Result<Option<BorrowedLock>, CliError> {
+    let is_candidate = is_covered(args)
+        && !has_outer_address(args)
+        && enclosing_locks::nearest_cluster(&args.server) == Cluster::Same;
+    if is_candidate && shows_outer_owner(args).await? { borrow(args).await } else { Ok(None) }
+}
+
+/// Returns whether this run's proxies report the outer `run` as a holder of the lock. Proxies with
+/// different key prefixes have the same cluster IDs, but separate locks.
+async fn shows_outer_owner(args: &RunArgs) -> Result<bool, CliError> {
+    let Ok(owner) = std::env::var("REDLOCK_OWNER") else { return Ok(false) };
+    let response = hold_lookup::get(&args.server, &args.name).await?;
+
+    let subtree_holder = response.tree.iter().flat_map(|tree| &tree.holder);
+    let mut holders = response.holders.iter().chain(lock::holder(&response)).chain(subtree_holder);
+    Ok(holders.any(|holder| holder.owner == owner))
+}
+
+fn has_outer_address(args: &RunArgs) -> bool {
+    // An older version exports no addresses.
+    !args.server.is_explicit()
+        || std::env::var("REDLOCK_SERVERS").ok().is_none_or(|outer| shares_server(args, &outer))
+}
+
+/// Returns whether the names and the mode of the outer lock satisfy the request.
+fn is_covered(args: &RunArgs) -> bool {
     let names = std::env::var("REDLOCK_NAME").unwrap_or_default();
     let mode = std::env::var("REDLOCK_MODE").unwrap_or_default();
-    let run = std::env::var("REDLOCK_RUN").unwrap_or_default();
-    // An older version exports no addresses.
-    let is_same_cluster = !args.server.is_explicit()
-        || std::env::var("REDLOCK_SERVERS").ok().is_none_or(|outer| shares_server(args, &outer));
+    is_covered_by(args, &names, &mode)
+}
 
-    // The variables can outlive the `redlockd run` that set them, for example in an `at` job.
-    is_same_cluster
-        && is_covered_by(args, &names, &mode)
-        && run.parse().is_ok_and(|run| is_ancestor(Pid::from_raw(run)))
+/// Returns `None` if the outer `run` does not hold its lock for this process.
+async fn borrow(args: &RunArgs) -> Result<Option<BorrowedLock>, CliError> {
+    // An older version has no socket, and terminates all its descendants before the release.
+    let Ok(address) = std::env::var(borrowers::SOCKET_VARIABLE) else {
+        return Ok(is_below_outer_run().then_some(BorrowedLock { connection: None }));
+    };
+    match borrowers::request(&address).await {
+        Ok(reply) => Ok(reply.map(|connection| BorrowedLock { connection: Some(connection) })),
+        Err(_) if !is_below_outer_run() => Ok(None),
+        // Acquiring the lock instead would wait for the outer `run`, which waits for this one.
+        Err(error) => {
+            let text = format!(
+                "{}: the outer `redlockd run` holds the lock, but its Unix socket is unreachable \
+                 ({error}); start both runs in one network namespace, or remove the nested one",
+                text::name(&args.name)
+            );
+            Err(CliError::new(ExitCode::UNAVAILABLE, text))
+        }
+    }
+}
+
+/// Returns whether `REDLOCK_RUN` is an ancestor. The variables can outlive the `run` that set them.
+fn is_below_outer_run() -> bool {
+    let run = std::env::var("REDLOCK_RUN").unwrap_or_default();
+    run.parse().is_ok_and(|run| descends_from(getpid(), Pid::from_raw(run)))
 }
 
 /// Fails if the request requires a fencing token, and the outer lease has none.
 ///
 /// Acquiring the lock instead would wait for the outer `run`, which waits for this one.
-pub(super) fn check_token(args: &RunArgs) -> Result<(), CliError> {
+fn check_token(args: &RunArgs) -> Result<(), CliError> {
     let has_token = std::env::var_os("REDLOCK_FENCING_TOKEN").is_some_and(|it| !it.is_empty());
     if has_token || args.lock.best_effort_token {
         return Ok(());
@@ -62,16 +128,6 @@ pub(super) fn check_token(args: &RunArgs) -> Result<(), CliError> {
         text::name(&args.name)
     );
     Err(CliError::new(ExitCode::UNAVAILABLE, text))
-}
-
-/// Returns the IDs of the locks that outer `redlockd run` processes hold, from `REDLOCK_LOCK_IDS`.
-///
-/// Stale IDs are harmless, because no client waits for a lease that has ended.
-pub(super) fn enclosing_lock_ids() -> Vec<String> {
-    let ids = std::env::var("REDLOCK_LOCK_IDS").unwrap_or_default();
-    // Keep the innermost IDs, which come last.
-    let skip = ids.lines().count().saturating_sub(MAX_ENCLOSING_LOCKS);
-    ids.lines().skip(skip).map(str::to_owned).collect()
 }
 
 /// Returns whether one of the request's proxies is a line of `outer`.

@@ -1,49 +1,64 @@
-//! Ends the *leftovers*: the processes that are still running when the command exits.
+//! Waits for the *leftovers*: the processes that are still running when the command exits.
 //!
-//! A script that starts with `exec > >(gzip > log.gz)` exits before `gzip` has written the log. Such
-//! a *filter* ends by itself once it has read its pipe, but other leftovers, the *helpers*, may
-//! never end. A helper can also keep a filter's pipe open.
+//! A script that starts with `exec > >(gzip > log.gz)` exits before `gzip` has written the log, but
+//! the master of a shared SSH connection must outlive the lock. As under `flock`, the lock
+//! descriptor separates the two. After a stop, all leftovers must end.
+//!
+//! See `docs/design/run.md`, "Background processes".
 
+use std::io::{IsTerminal, stderr};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use redlock_client::{Lease, LossReason};
+use nix::sys::signal::Signal;
+use redlock_client::{Lease, LossReason, Lost};
 use redlock_types::{clock, text};
-use tokio::time::Instant;
 
 use super::{CommandExit, Completion, POLL_BACKOFF, SupervisedCommand};
-use crate::platform::{ProcessInfo, ProcessTree};
+use crate::platform::ProcessInfo;
 use crate::run::TerminationPolicy;
 use crate::run::signals::{Signals, TERMINATION_SIGNALS, suspend_ourselves};
-use crate::{CliError, ExitCode, output};
+use crate::{CliError, ExitCode, output, platform};
 
-/// How long a process in the command's session may outlive the command.
-const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long leftovers keep the lock.
+const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a filter may outlive the command, unless `run` has received a termination signal.
-const FILTER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time in which a leftover can end by itself, before it is left running or gets SIGTERM.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of leftovers that a message names.
 const MAX_LEFTOVERS_SHOWN: usize = 5;
 
-/// The state of the wait for the leftovers.
-#[derive(Default)]
+const REMEDIES: &str = "make the command `wait` for them, kill them in a `trap`, or pass --close \
+                        to leave them running without the lock";
+
+/// The state of the wait for the leftovers. Its times count from the command's exit.
 struct Wait {
-    /// The filters that have not finished.
-    cut_filters: Vec<ProcessInfo>,
-    /// The last filters that were found before any termination signal.
-    last_filters: Vec<ProcessInfo>,
-    /// The helpers that were terminated so that the filters could finish.
-    ended_helpers: Vec<ProcessInfo>,
-    /// How long after the command's exit those helpers get SIGKILL.
-    kill_after: Option<Duration>,
-    /// The termination signal that has shortened the wait.
+    /// Whether the job is being stopped, so that all leftovers must end.
+    is_stopping: bool,
+    /// When the leftovers get SIGTERM, or `None` if no SIGTERM is due.
+    sigterm_after: Option<Duration>,
+    /// When the lock descriptor or a borrower last needed the lock.
+    last_use: Duration,
+    /// Whether `run` can find a leftover. It stays false, because the ID of an empty process group
+    /// can be reused.
+    has_members: bool,
+    /// The last termination signal that has arrived during the wait.
     interrupted_by: Option<Signal>,
+    /// Whether the leftovers have received SIGTERM.
+    is_signalled: bool,
+}
+
+/// Why the wait has ended.
+enum WaitEnd {
+    /// No leftover needs the lock any more.
+    Finished,
+    TimedOut,
+    LeaseLost(Lost),
 }
 
 impl SupervisedCommand {
-    /// Waits for the leftovers of a command that has ended with `exit`, and terminates those that
-    /// take too long. Returns `exit`, except that a success fails if that includes a filter.
+    /// Keeps the lock for the leftovers of a command that has ended with `exit`, and terminates them
+    /// if they take too long. Returns `exit`, except that a success fails if they were signalled.
     pub(super) async fn end_leftovers(
         &mut self,
         exit: CommandExit,
@@ -51,199 +66,185 @@ impl SupervisedCommand {
         policy: TerminationPolicy,
         signals: &mut Signals,
     ) -> Result<CommandExit, CliError> {
-        let mut wait = self.wait_for_leftovers(exit, lease, policy, signals).await?;
-        let mut leftovers = std::mem::take(&mut wait.ended_helpers);
-        let mut remaining = if self.reap(lease)? { self.tree.members() } else { Vec::new() };
-        remaining.retain(|process| !contains(&leftovers, process));
-        leftovers.extend(remaining);
-        let loss = if lease.is_valid() { None } else { Some(lease.lost().await) };
-        let has_survivors = self.terminate_remaining(lease, policy, None).await?;
-        if wait.cut_filters.is_empty() {
-            self.find_signalled_filters(&mut wait, signals).await;
-        }
-        let Wait { cut_filters, interrupted_by, .. } = wait;
-
-        let name = text::name(&self.name);
-        if !leftovers.is_empty() {
-            output::note(format_args!(
-                "{name}: {} the processes that the command left running: {}; make the command wait \
-                 for work that must finish, and kill helpers that never end",
-                if has_survivors { "could not terminate all" } else { "terminated" },
-                short_list(&leftovers)
-            ));
-        }
-        if cut_filters.is_empty() {
-            return Ok(exit);
-        }
-
-        let cause = match (&loss, interrupted_by) {
-            (Some(lost), _) => format!("; {lost}"),
-            (None, Some(signal)) => format!(" when {signal} arrived"),
-            (None, None) => String::new(),
+        let is_stopping = exit.interrupted_by.is_some() || self.was_killed;
+        let mut wait = Wait {
+            is_stopping,
+            sigterm_after: is_stopping.then_some(SETTLE_TIMEOUT),
+            last_use: Duration::ZERO,
+            has_members: true,
+            interrupted_by: None,
+            is_signalled: false,
         };
-        output::note(format_args!(
-            "{name}: the command's output may be incomplete, because {} had not finished{cause}",
-            short_list(&cut_filters)
-        ));
-        if exit.code != ExitCode::DONE {
-            return Ok(CommandExit { interrupted_by, ..exit });
-        }
+        let end = self.wait_for_leftovers(&mut wait, lease, signals).await?;
 
-        let is_timeout =
-            interrupted_by.is_none() && loss.is_none_or(|lost| lost.reason == LossReason::MaxHold);
-        let completion = if is_timeout { Completion::OutputCut } else { Completion::Ended };
-        Ok(CommandExit { code: ExitCode::TEMPORARY, interrupted_by, completion })
+        let (cause, is_time_limit) = match end {
+            WaitEnd::Finished => return Ok(self.finish_wait(exit, &wait)),
+            WaitEnd::TimedOut => ("they had not ended after a minute".to_owned(), true),
+            WaitEnd::LeaseLost(lost) => (lost.to_string(), lost.reason == LossReason::MaxHold),
+        };
+        let names = self.leftover_names(&wait);
+        let has_survivors =
+            wait.has_members && self.terminate_remaining(lease, policy, None).await?;
+        let action = if has_survivors || self.is_lock_in_use() {
+            "could not terminate all"
+        } else {
+            "terminated"
+        };
+
+        let is_overdue = is_time_limit && !wait.is_stopping;
+        let remedies = if is_overdue { format!("; {REMEDIES}") } else { String::new() };
+        self.note(format_args!(
+            "{action} the processes that the command left running: {names}; {cause}{remedies}"
+        ));
+
+        let mut cut = cut_short(exit, &wait);
+        if is_overdue && exit.code == ExitCode::DONE {
+            cut.completion = Completion::LeftoversOverdue;
+        }
+        Ok(cut)
     }
 
-    /// Lets the processes in the command's session end by themselves, while the lease is valid.
     async fn wait_for_leftovers(
         &mut self,
-        exit: CommandExit,
+        wait: &mut Wait,
         lease: &Lease,
-        policy: TerminationPolicy,
         signals: &mut Signals,
-    ) -> Result<Wait, CliError> {
-        let mut wait = Wait { interrupted_by: exit.interrupted_by, ..Wait::default() };
+    ) -> Result<WaitEnd, CliError> {
         let mut started = clock::now();
+        let mut notice_after = (!self.is_quiet && stderr().is_terminal()).then_some(SETTLE_TIMEOUT);
+        let mut was_waiting = false;
 
-        while self.reap(lease)? && !self.tree.has_only_daemons() {
+        loop {
             let waited = clock::now() - started;
-            let filters = self.tree.filters();
-            if waited >= LEFTOVER_TIMEOUT && lease.is_valid() {
-                self.unblock_filters(&filters, waited, policy, &mut wait);
+            let is_in_use = self.is_lock_in_use();
+            if is_in_use {
+                wait.last_use = waited;
+            }
+            wait.has_members &= self.reap(lease)?;
+
+            let must_end = is_in_use || (wait.has_members && wait.is_stopping);
+            let is_settling = wait.has_members && waited < wait.last_use + SETTLE_TIMEOUT;
+            let is_waiting = must_end || is_settling;
+            if !is_waiting && !was_waiting {
+                return Ok(WaitEnd::Finished);
+            }
+            if is_waiting && !lease.is_valid() {
+                return Ok(WaitEnd::LeaseLost(lease.lost().await));
+            }
+            if must_end && waited >= LEFTOVER_TIMEOUT {
+                return Ok(WaitEnd::TimedOut);
             }
 
-            let is_ending = |helper: &ProcessInfo| contains(&wait.ended_helpers, helper);
-            let timeout = if filters.is_empty() && !self.tree.helpers().iter().any(is_ending) {
-                LEFTOVER_TIMEOUT
-            } else if filters.is_empty() || wait.interrupted_by.is_some() {
-                wait.kill_after.unwrap_or_default() + LEFTOVER_TIMEOUT
-            } else {
-                FILTER_TIMEOUT
-            };
-            if waited >= timeout || !lease.is_valid() {
-                wait.cut_filters = filters;
-                break;
-            }
-            if !filters.is_empty() && wait.interrupted_by.is_none() {
-                wait.last_filters = filters;
+            let is_due = |after: &mut Duration| must_end && waited >= *after;
+            if wait.sigterm_after.take_if(is_due).is_some() {
+                self.stop_leftovers(wait);
+            } else if !wait.is_stopping && notice_after.take_if(is_due).is_some() {
+                self.note(format_args!(
+                    "waiting up to a minute for the processes that the command left running: {}",
+                    self.leftover_names(wait)
+                ));
             }
 
+            // A service manager can signal every process, so the leftovers may have died of a signal
+            // that this process has yet to receive. One more short round covers that.
+            was_waiting = is_waiting;
+            let pause = if is_waiting { POLL_BACKOFF.1 } else { POLL_BACKOFF.0 };
             tokio::select! {
                 biased;
                 signal = signals.next() => if signal == Signal::SIGTSTP {
-                    started += self.suspend_with_leftovers(lease);
+                    started += self.suspend_with_leftovers(wait, lease);
                 } else if TERMINATION_SIGNALS.contains(&signal) {
+                    self.was_signal_broadcast = platform::take_broadcast_mark();
                     signals.is_terminating = true;
                     wait.interrupted_by = Some(signal);
+                    wait.is_stopping = true;
+                    wait.sigterm_after = Some(Duration::ZERO);
                 },
-                _ = lease.lost() => {}
-                _ = self.child_changes.recv() => {}
-                () = clock::sleep_until(clock::now() + POLL_BACKOFF.1) => {}
+                _ = lease.lost(), if is_waiting => {}
+                _ = self.child_changes.recv(), if is_waiting => {}
+                request = self.borrowers.next_request(), if is_waiting => self.lend_lock(request),
+                () = clock::sleep_until(clock::now() + pause) => {}
             }
-        }
-        Ok(wait)
-    }
-
-    /// Counts the filters as cut that died of a signal while this process received a termination
-    /// signal, as when a service manager signals every process.
-    async fn find_signalled_filters(&self, wait: &mut Wait, signals: &mut Signals) {
-        wait.last_filters.retain(|filter| self.tree.was_killed(filter));
-        if !wait.last_filters.is_empty() && wait.interrupted_by.is_none() {
-            // The signal may still be on its way to this process.
-            let signal = signals.interrupt(clock::sleep_until(clock::now() + POLL_BACKOFF.1)).await;
-            wait.interrupted_by = signal.err().filter(|it| TERMINATION_SIGNALS.contains(it));
-            signals.is_terminating |= wait.interrupted_by.is_some();
-        }
-        if wait.interrupted_by.is_some() {
-            wait.cut_filters = std::mem::take(&mut wait.last_filters);
         }
     }
 
-    /// Terminates the helpers that keep the pipes open, if no filter can finish.
-    ///
-    /// The other helpers stay, because a filter may need one, such as an SSH tunnel.
-    fn unblock_filters(
-        &self,
-        filters: &[ProcessInfo],
-        waited: Duration,
-        policy: TerminationPolicy,
-        wait: &mut Wait,
-    ) {
-        // Processes that may not be signalled are reported when all leftovers are terminated.
-        let are_blocked = ProcessTree::are_blocked(filters);
-        match wait.kill_after {
-            None if are_blocked => {
-                wait.ended_helpers = self.tree.blocking_helpers(filters);
-                wait.kill_after = Some(waited + policy.grace);
-                self.tree.request_exit_of(wait.ended_helpers.clone(), policy.signal);
-            }
-            Some(kill_after) if waited >= kill_after => {
-                for helper in self.tree.helpers() {
-                    if are_blocked || contains(&wait.ended_helpers, &helper) {
-                        let _ = kill(helper.pid, Signal::SIGKILL);
-                    }
-                }
-            }
-            _ => {}
+    /// Returns whether a process has the lock descriptor open, or has borrowed the lock.
+    fn is_lock_in_use(&mut self) -> bool {
+        self.descriptor.as_ref().is_some_and(|descriptor| descriptor.is_open())
+            || self.borrowers.is_any_running(|pid| self.tree.contains(pid))
+    }
+
+    /// Passes a stop on to the leftovers.
+    fn stop_leftovers(&self, wait: &mut Wait) {
+        let names = self.leftover_names(wait);
+        wait.is_signalled = true;
+        if !wait.has_members {
+            return self.note(format_args!("waiting up to a minute for {names}"));
         }
+
+        if !self.was_signal_broadcast {
+            // Processes that may not be signalled are reported if they outlast the wait.
+            self.tree.signal_all(Signal::SIGTERM);
+        }
+        self.note(format_args!(
+            "sent SIGTERM to the processes that the command left running: {names}"
+        ));
+    }
+
+    /// Reports the result of a wait that needed no termination, and returns the exit of the job.
+    fn finish_wait(&self, exit: CommandExit, wait: &Wait) -> CommandExit {
+        if wait.is_signalled {
+            return cut_short(exit, wait);
+        }
+        if let Some(signal) = wait.interrupted_by {
+            self.note(format_args!(
+                "the processes that the command left running had not finished when {signal} arrived"
+            ));
+            return cut_short(exit, wait);
+        }
+
+        if wait.has_members && !self.is_quiet {
+            self.note(format_args!(
+                "these processes of the command continue without the lock: {}",
+                self.leftover_names(wait)
+            ));
+        }
+        exit
     }
 
     /// Suspends this process and the command's group. Returns the length of the suspension.
-    fn suspend_with_leftovers(&self, lease: &Lease) -> Duration {
+    fn suspend_with_leftovers(&self, wait: &Wait, lease: &Lease) -> Duration {
         let started = clock::now();
-        self.tree.signal_rest_of_group(Signal::SIGSTOP);
+        if wait.has_members {
+            self.tree.signal_rest_of_group(Signal::SIGSTOP);
+        }
         suspend_ourselves();
 
-        if lease.is_valid() {
+        if wait.has_members && lease.is_valid() {
             self.tree.signal_rest_of_group(Signal::SIGCONT);
         }
         clock::now() - started
     }
 
-    /// Terminates the processes that the command left behind. Returns whether any are still
-    /// running.
-    pub(super) async fn terminate_remaining(
-        &mut self,
-        lease: &Lease,
-        policy: TerminationPolicy,
-        mut kill_at: Option<Instant>,
-    ) -> Result<bool, CliError> {
-        let mut give_up_at = None;
-        while self.reap(lease)? {
-            let kill_at = *kill_at.get_or_insert_with(|| self.begin_termination(lease, policy));
-            let now = clock::now();
-            if now >= kill_at || !lease.is_valid() {
-                self.kill();
-                // Count from the first SIGKILL, because this process may have woken up late.
-                if now >= *give_up_at.get_or_insert(now + policy.margin) {
-                    return Ok(true);
-                }
-            }
+    fn leftover_names(&self, wait: &Wait) -> String {
+        short_list(&if wait.has_members { self.tree.members() } else { Vec::new() })
+    }
 
-            let next = if now < kill_at {
-                kill_at.min(now + POLL_BACKOFF.1)
-            } else {
-                now + POLL_BACKOFF.0
-            };
-            tokio::select! {
-                _ = self.child_changes.recv() => {}
-                () = clock::sleep_until(next) => {}
-            }
-        }
-
-        // The last process may still be a zombie, whose group keeps the terminal.
-        self.reap(lease)?;
-        Ok(false)
+    fn note(&self, message: std::fmt::Arguments<'_>) {
+        output::note(format_args!("{}: {message}", text::name(&self.name)));
     }
 }
 
-fn contains(processes: &[ProcessInfo], process: &ProcessInfo) -> bool {
-    processes.iter().any(|other| other.pid == process.pid)
+/// Returns the exit of a job whose leftovers could not finish their work.
+fn cut_short(exit: CommandExit, wait: &Wait) -> CommandExit {
+    let code = if exit.code == ExitCode::DONE { ExitCode::TEMPORARY } else { exit.code };
+    CommandExit { code, interrupted_by: wait.interrupted_by.or(exit.interrupted_by), ..exit }
 }
 
 fn short_list(processes: &[ProcessInfo]) -> String {
-    let (shown, others) = processes.split_at(processes.len().min(MAX_LEFTOVERS_SHOWN));
-    let shown = super::list(shown);
-    if others.is_empty() { shown } else { format!("{shown}, {} more", others.len()) }
+    match processes.split_at(processes.len().min(MAX_LEFTOVERS_SHOWN)) {
+        ([], _) => "a process that `run` cannot find".to_owned(),
+        (shown, []) => super::list(shown),
+        (shown, others) => format!("{}, {} more", super::list(shown), others.len()),
+    }
 }

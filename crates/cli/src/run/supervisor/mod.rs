@@ -1,23 +1,26 @@
 //! Supervision of the process tree started by `redlockd run`.
 
-use std::process::Command;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::sys::signal::{Signal, killpg};
-use nix::sys::wait::WaitStatus;
+use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::getpid;
 use redlock_client::{Lease, LossReason, Lost};
 use redlock_types::clock;
 use redlock_types::text;
+use tokio::net::UnixStream;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::Instant;
 
+use super::borrowers::{Borrowers, SOCKET_VARIABLE};
 use super::exec_wrapper::{self, StartFailure};
-use super::nested_invocation::{enclosing_lock_ids, mode, servers};
+use super::lock_descriptor::LockDescriptor;
+use super::nested_invocation::{mode, servers};
 use super::signals::{OWN_GROUP, Signals, TERMINATION_SIGNALS, suspend_ourselves};
 use super::terminal::{self, Terminal, has_job_control};
-use super::{RunArgs, TerminationPolicy, internal_error, killed_by, until};
+use super::{RunArgs, TerminationPolicy, enclosing_locks, internal_error, until};
 use crate::error_text::is_refused_by_redis;
 use crate::output;
 use crate::platform::{self, ProcessInfo, ProcessTree};
@@ -37,10 +40,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How the command ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CommandExit {
-    /// The command's exit code, or 75 if the lease was lost or the output was cut.
+    /// The command's exit code, or 75 if the lease was lost or its leftovers were signalled.
     pub(super) code: ExitCode,
-    /// The termination signal that was forwarded to the command, that cut its output, or with which
-    /// the terminal killed it. The work may then be unfinished, whatever the exit code.
+    /// The termination signal that was forwarded to the command, that stopped its leftovers, or with
+    /// which the terminal killed it. The work may then be unfinished, whatever the exit code.
     pub(super) interrupted_by: Option<Signal>,
     pub(super) completion: Completion,
 }
@@ -51,8 +54,8 @@ pub(super) enum Completion {
     NotStarted,
     /// The command has exited or was terminated.
     Ended,
-    /// The command has succeeded, but a filter of its output has exceeded a time limit.
-    OutputCut,
+    /// The command has succeeded, but its leftovers have exceeded a time limit.
+    LeftoversOverdue,
 }
 
 impl CommandExit {
@@ -68,12 +71,21 @@ impl CommandExit {
 /// Dropping this value kills these processes, unless the command has already exited.
 pub(super) struct SupervisedCommand {
     name: String,
+    is_quiet: bool,
     tree: ProcessTree,
+    /// `None` with `--close`.
+    descriptor: Option<LockDescriptor>,
+    /// Dropped after `tree`, so that a nested run finds the socket while it is a descendant.
+    borrowers: Borrowers,
     /// The SIGCHLD handler.
     child_changes: SignalStream,
     start_failure: Option<StartFailure>,
     /// Exit code of the command, or `None` while it is running.
     code: Option<ExitCode>,
+    /// Whether the command has died of a signal.
+    was_killed: bool,
+    /// Whether an outer `run` has sent the last termination signal to all these processes too.
+    was_signal_broadcast: bool,
     /// The signal that killed the command, if the terminal may have sent it.
     killed_by_terminal: Option<Signal>,
     terminal: Terminal,
@@ -94,12 +106,17 @@ impl SupervisedCommand {
             |error| internal_error("failed to spawn a child process for the command", &error);
         let (mut command, start_failure) =
             exec_wrapper::wrap(&args.command).map_err(spawn_error)?;
+        let descriptor = (!args.close).then(|| LockDescriptor::attach(&mut command));
+        let descriptor = descriptor.transpose().map_err(spawn_error)?;
+        let borrowers = Borrowers::listen();
+        command.env(SOCKET_VARIABLE, borrowers.address());
         set_environment(&mut command, args, lease, period);
 
         let mut terminal = Terminal::default();
         let handler_error = |error| internal_error("cannot install signal handlers", &error);
         let terminal_signals = Signals::listen_to_terminal().map_err(handler_error)?;
         let child_changes = signal(SignalKind::child()).map_err(handler_error)?;
+        platform::listen_for_broadcast_mark();
         if Terminal::hands_over_early() {
             terminal.hand_over_at_spawn(&mut command);
         }
@@ -108,10 +125,15 @@ impl SupervisedCommand {
 
         Ok(Self {
             name: lease.name().to_owned(),
+            is_quiet: args.quiet,
             tree,
+            descriptor,
+            borrowers,
             child_changes,
             start_failure: Some(start_failure),
             code: None,
+            was_killed: false,
+            was_signal_broadcast: false,
             killed_by_terminal: None,
             terminal,
             terminal_signals,
@@ -131,7 +153,12 @@ impl SupervisedCommand {
     /// Forwards a received signal to the user's command, and warns about any processes that cannot
     /// be signalled.
     fn forward_received_signal(&self, signal: Signal) {
-        self.forward_signal(signal);
+        // A server stops or reloads its own workers, but the keyboard reaches a whole group.
+        if matches!(signal, Signal::SIGINT | Signal::SIGQUIT) {
+            self.forward_signal(signal);
+        } else if kill(self.tree.leader, signal) != Err(Errno::EPERM) {
+            return;
+        }
 
         let unreachable = self.tree.forbidden_in_group();
         if !unreachable.is_empty() {
@@ -147,11 +174,18 @@ impl SupervisedCommand {
     }
 
     fn kill(&mut self) {
-        // The group comes first, because listing the processes takes time and needs `/proc`.
-        self.forward_signal(Signal::SIGKILL);
+        // The group stops first, because listing the processes takes time.
+        self.forward_signal(Signal::SIGSTOP);
 
         let refusing = self.tree.kill();
+        // The list may be incomplete, because it needs `/proc`.
+        self.forward_signal(Signal::SIGKILL);
         self.warn_once(&refusing);
+    }
+
+    /// Registers a nested run for this lock, if it is a process of the command.
+    fn lend_lock(&mut self, request: UnixStream) {
+        self.borrowers.register(request, |pid| self.tree.contains(pid));
     }
 
     /// Prints the processes that could not be signalled, if there are any.
@@ -171,7 +205,7 @@ impl SupervisedCommand {
     /// Waits for the command to exit. If the lease is lost or about to expire first, terminates the
     /// command and all its descendants.
     ///
-    /// Returns only when the processes that the command leaves behind have ended too.
+    /// Returns only when no process that the command leaves behind needs the lock any more.
     pub(super) async fn supervise(
         &mut self,
         lease: &Lease,
@@ -206,8 +240,12 @@ impl SupervisedCommand {
                         self.resume(lease);
                     }
                     signal => {
-                        self.forward_received_signal(signal);
+                        let was_broadcast = platform::take_broadcast_mark();
+                        if !was_broadcast {
+                            self.forward_received_signal(signal);
+                        }
                         if TERMINATION_SIGNALS.contains(&signal) {
+                            self.was_signal_broadcast = was_broadcast;
                             interrupted_by = Some(signal);
                         }
                     }
@@ -217,6 +255,9 @@ impl SupervisedCommand {
                     signal => self.suspend_with_own_group(lease, signal),
                 },
                 _ = self.child_changes.recv() => drop(self.reap(lease)?),
+                request = self.borrowers.next_request(), if kill_at.is_none() => {
+                    self.lend_lock(request);
+                }
             }
         }
 
@@ -270,9 +311,44 @@ impl SupervisedCommand {
             return now;
         }
 
-        let refusing = self.tree.request_exit(policy.signal);
+        let refusing = self.tree.signal_all(policy.signal);
         self.warn_once(&refusing);
         last.min(now + policy.grace)
+    }
+
+    /// Terminates the processes that the command left behind, unless `kill_at` shows that this has
+    /// begun. Returns whether any are still running.
+    async fn terminate_remaining(
+        &mut self,
+        lease: &Lease,
+        policy: TerminationPolicy,
+        mut kill_at: Option<Instant>,
+    ) -> Result<bool, CliError> {
+        let mut give_up_at = None;
+        while self.reap(lease)? {
+            let kill_at = *kill_at.get_or_insert_with(|| self.begin_termination(lease, policy));
+            let now = clock::now();
+            // A proxy can report a loss during the grace period.
+            let is_due = now >= kill_at || lease.valid_for() <= policy.margin;
+            if is_due {
+                self.kill();
+                // Count from the first SIGKILL, because this process may have woken up late.
+                if now >= *give_up_at.get_or_insert(now + policy.margin) {
+                    return Ok(true);
+                }
+            }
+
+            let next =
+                if is_due { now + POLL_BACKOFF.0 } else { kill_at.min(now + POLL_BACKOFF.1) };
+            tokio::select! {
+                _ = self.child_changes.recv() => {}
+                () = clock::sleep_until(next) => {}
+            }
+        }
+
+        // The last process may still be a zombie, whose group keeps the terminal.
+        self.reap(lease)?;
+        Ok(false)
     }
 
     /// Reaps exited child processes, and returns whether the command or any of its descendants is
@@ -282,29 +358,8 @@ impl SupervisedCommand {
     fn reap(&mut self, lease: &Lease) -> Result<bool, CliError> {
         let has_children = loop {
             match self.tree.poll() {
-                Ok(WaitStatus::Exited(pid, code)) if pid == self.tree.leader => {
-                    self.code = Some(ExitCode(u8::try_from(code).unwrap_or(u8::MAX)));
-                }
-                Ok(WaitStatus::Signaled(pid, signal, _)) if pid == self.tree.leader => {
-                    self.code = Some(killed_by(signal));
-                    self.killed_by_terminal = self.terminal.may_have_sent(signal).then_some(signal);
-                }
-                Ok(WaitStatus::Stopped(pid, why @ (Signal::SIGTTIN | Signal::SIGTTOU)))
-                    if pid == self.tree.leader =>
-                {
-                    self.wait_for_terminal(lease, why);
-                }
-                // Ctrl-Z has reached only the command, but the shell waits for the caller to stop.
-                Ok(WaitStatus::Stopped(pid, _))
-                    if pid == self.tree.leader
-                        && self.terminal.is_with_command()
-                        && lease.is_valid() =>
-                {
-                    self.finish_stopping(lease);
-                    self.suspend(|| platform::send_unhandled(OWN_GROUP, Signal::SIGTSTP));
-                    self.resume(lease);
-                }
-                Ok(WaitStatus::StillAlive) => break true,
+                Ok(Some((pid, status))) if pid == self.tree.leader => self.on_status(lease, status),
+                Ok(None) => break true,
                 // An orphan that was reparented to this process, or an interrupted call.
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(Errno::ECHILD) => break false,
@@ -321,6 +376,29 @@ impl SupervisedCommand {
             self.terminal.take_back();
         }
         Ok(if self.code.is_some() { self.tree.has_leftovers(has_children) } else { has_children })
+    }
+
+    /// Handles an exit or a stop of the command.
+    fn on_status(&mut self, lease: &Lease, status: ExitStatus) {
+        let exit_code = |code| ExitCode(u8::try_from(code).unwrap_or(u8::MAX));
+        let known = |number| Signal::try_from(number).ok();
+
+        if let Some(code) = status.code() {
+            self.code = Some(exit_code(code));
+        } else if let Some(number) = status.signal() {
+            self.code = Some(exit_code(128 + number));
+            self.was_killed = true;
+            self.killed_by_terminal = known(number).filter(|it| self.terminal.may_have_sent(*it));
+        } else if let Some(why @ (Signal::SIGTTIN | Signal::SIGTTOU)) =
+            status.stopped_signal().and_then(known)
+        {
+            self.wait_for_terminal(lease, why);
+        } else if self.terminal.is_with_command() && lease.is_valid() {
+            // Ctrl-Z has reached only the command, but the shell waits for the caller to stop.
+            self.finish_stopping(lease);
+            self.suspend(|| platform::send_unhandled(OWN_GROUP, Signal::SIGTSTP));
+            self.resume(lease);
+        }
     }
 
     /// Handles a command that the kernel stopped for using the terminal from the background
@@ -419,15 +497,14 @@ fn set_environment(command: &mut Command, args: &RunArgs, lease: &Lease, period:
     command.env("REDLOCK_LOCK_ID", lease.lock_id().as_str());
     command.env("REDLOCK_SLOT", lease.slot().to_string());
     command.env("REDLOCK_MODE", mode(args));
+    command.env("REDLOCK_OWNER", args.lock.owner());
     command.env("REDLOCK_RUN", getpid().to_string());
     command.env("REDLOCK_SERVERS", servers(args).join("\n"));
     if let Some(period) = period {
         command.env("REDLOCK_PERIOD", period);
     }
 
-    let mut lock_ids = enclosing_lock_ids();
-    lock_ids.push(lease.lock_id().as_str().to_owned());
-    command.env("REDLOCK_LOCK_IDS", lock_ids.join("\n"));
+    enclosing_locks::export(command, &args.server, lease);
 
     match lease.token() {
         Some(token) => command.env("REDLOCK_FENCING_TOKEN", token.to_string()),
