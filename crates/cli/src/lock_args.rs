@@ -39,7 +39,7 @@ impl LockArgs {
     pub(crate) fn owner(&self) -> String {
         // Looking up the user can need the network.
         static DEFAULT: LazyLock<String> = LazyLock::new(default_owner);
-        self.owner.as_ref().unwrap_or_else(|| &DEFAULT).clone()
+        self.owner.clone().unwrap_or_else(|| DEFAULT.clone())
     }
 }
 

@@ -203,10 +203,12 @@ impl SupervisedCommand {
             return cut_short(exit, wait);
         }
 
-        if wait.has_members && !self.is_quiet {
+        // On the portable path, `has_members` also counts zombies.
+        let running = if wait.has_members { self.tree.members() } else { Vec::new() };
+        if !running.is_empty() && !self.is_quiet {
             self.note(format_args!(
                 "these processes of the command continue without the lock: {}",
-                self.leftover_names(wait)
+                short_list(&running)
             ));
         }
         exit

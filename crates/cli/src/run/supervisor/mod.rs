@@ -116,12 +116,13 @@ impl SupervisedCommand {
         let handler_error = |error| internal_error("cannot install signal handlers", &error);
         let terminal_signals = Signals::listen_to_terminal().map_err(handler_error)?;
         let child_changes = signal(SignalKind::child()).map_err(handler_error)?;
-        platform::listen_for_broadcast_mark();
         if Terminal::hands_over_early() {
             terminal.hand_over_at_spawn(&mut command);
         }
         let tree = ProcessTree::spawn(command).map_err(spawn_error)?;
         terminal.set_command(tree.leader);
+        // An earlier broadcast has not reached the command.
+        platform::listen_for_broadcast_mark();
 
         Ok(Self {
             name: lease.name().to_owned(),
