@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use nix::sys::signal::Signal;
 
-use super::run::{run_command, wait_for_line};
+use super::run::{run_command, wait_for_line, wait_for_process_exit};
 use super::{CONFLICT, DONE, TEMPORARY};
 use crate::support::*;
 
@@ -74,7 +74,8 @@ async fn only_the_signals_of_the_keyboard_reach_the_workers_of_a_server() {
 async fn the_step_of_a_stopped_script_gets_one_sigterm_and_cleans_up_under_the_lock() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let proxy = &deployment.proxy;
-    let nested = format!("{PROGRAM} run --server {} inner -- bash step; true", proxy.url());
+    let nested =
+        format!("{PROGRAM} run --server {} inner -- sh -c 'bash step; true'; true", proxy.url());
 
     for (script, signal, code) in [
         ("bash step; true", Signal::SIGTERM, 128 + 15),
@@ -87,8 +88,9 @@ async fn the_step_of_a_stopped_script_gets_one_sigterm_and_cleans_up_under_the_l
 
         job.run.signal(signal);
         assert_eq!(job.wait_for_line("log").await, "TERM", "{script}");
-        // Leave time for a second signal.
-        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        // Leave time for a second signal. A nested run would send it after a second.
+        let pause = if script == nested { 1_500 } else { 300 };
+        tokio::time::sleep(std::time::Duration::from_millis(pause)).await;
 
         assert_eq!(run(proxy, &["acquire", "orders/42"]).code, CONFLICT, "{script}");
         assert_eq!(job.finish().await, (code, "TERM finished".to_owned()), "{script}");
@@ -135,4 +137,23 @@ async fn the_reader_of_a_terminated_pipeline_never_sees_the_end_of_its_input() {
 
         assert_eq!(job.finish().await.1, "", "revoked: {is_revoked}");
     }
+}
+
+#[tokio::test]
+async fn killing_run_does_not_let_a_reader_in_another_group_see_the_end_of_its_input() {
+    if redlockd_cli::platform::is_portable() {
+        return;
+    }
+    let deployment = Deployment::nodes(1).patient().start().await;
+
+    // The idle processes make the listing slower than a signal to the command's group.
+    let script = "for _ in {1..50}; do sleep 600 & done
+        sleep 600 | setsid sh -c 'echo $$ > started; read _; echo committed >> log'";
+    let mut job = Job::start(&deployment.proxy, &[], script).await;
+    let reader = job.wait_for_line("started").await;
+
+    job.run.kill();
+    wait_for_process_exit(&reader).await;
+
+    assert!(!job.directory.path().join("log").exists());
 }
