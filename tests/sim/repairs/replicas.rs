@@ -16,6 +16,7 @@ pub(super) fn scenarios() -> Vec<ScriptedScenario> {
         scenario("old primary of the only node", 1, 2, |stage| boxed(old_primaries(stage, 1))),
         scenario("old primaries of a majority", 3, 2, |stage| boxed(old_primaries(stage, 2))),
         scenario("replica maintenance", 1, 2, |stage| boxed(replica_maintenance(stage))),
+        scenario("failover beside a standby", 2, 2, |stage| boxed(failover_beside_standby(stage))),
     ]
 }
 
@@ -81,4 +82,23 @@ async fn replica_maintenance(stage: ScenarioDriver) {
     set_replica_connected(&stage, false);
     stage.require("a confirmation", confirm().await == Some(true));
     stage.require("the lease after the removal", keep(&stage, &mut job, PARTITION_MS).await);
+}
+
+/// Fails the only listed node over. The standby's in-use entry blocks the promoted server while
+/// proxy 0 uses the old one.
+async fn failover_beside_standby(stage: ScenarioDriver) {
+    let world = &stage.world;
+    let groups = world.proxy(0).coordinator.clone();
+    stage.require("a list of one", groups.weakest().set_nodes(&["n0".into()]).await.is_ok());
+    stage.wait(PARTITION_MS).await;
+
+    let data = world.shared.state().sites[0].server.snapshot();
+    world.promote_replica(0, data);
+    world.repoint_hostname(1, 0);
+    stage.wait(5_000).await;
+    world.repoint_hostname(0, 0);
+    world.stop_server(0);
+
+    stage.wait(2 * PARTITION_MS).await;
+    stage.require("a grant without an operator", Job::try_start(world, 1, "job").await.is_some());
 }
