@@ -149,6 +149,30 @@ async fn lock_calls_are_served_if_all_their_headers_precede_their_bodies() {
     }
 }
 
+#[cfg(all(feature = "mimalloc", target_os = "linux"))]
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_quiet_proxy_returns_the_memory_of_a_burst() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    granted(&mut proxy.client().await, AcquireRequest { ttl: seconds(200), ..request_for("a") })
+        .await;
+    let before = proxy.resident_kib();
+
+    let requests = connect(proxy.grpc, "127.0.0.1", 65_535).await;
+    let waiter = AcquireRequest { wait: seconds(200), ..request_for("a") };
+    let mut waiters = Vec::new();
+    for _ in 0..4_000 {
+        waiters.push(call(&requests, "redlock.v1.LockService/Acquire", &waiter).await);
+    }
+    proxy.wait_for_metric("redlock_waiters", 4_000).await;
+    let halfway = before.midpoint(proxy.resident_kib());
+
+    drop((waiters, requests));
+    until("the return of the memory", || async { (proxy.resident_kib() < halfway).then_some(()) })
+        .await;
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn unread_responses_use_bounded_memory() {
