@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use redlock_proto::check_response::Outcome;
 use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::operator_service_client::OperatorServiceClient;
-use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, WhoAmIRequest};
+use redlock_proto::{CheckRequest, GetRequest, GetResponse, Holder, NodeVote, WhoAmIRequest};
 
 use crate::client_args::OutputFormat;
 use crate::{CliError, ClientArgs, ServerOptions, retry};
@@ -66,6 +67,13 @@ pub(crate) async fn get(servers: &ServerOptions, name: &str) -> Result<GetRespon
     let request = GetRequest { name: name.to_owned(), ..Default::default() };
     retry::call(servers, async |calls| LockServiceClient::new(calls).get(request.clone()).await)
         .await
+}
+
+/// Returns whether the proxies in `servers` hold the lease with this lock ID.
+pub(crate) async fn is_held(servers: &ServerOptions, lock_id: &str) -> Result<bool, CliError> {
+    let request = CheckRequest { lock_id: lock_id.to_owned() };
+    let check = async |calls| LockServiceClient::new(calls).check(request.clone()).await;
+    Ok(matches!(retry::call(servers, check).await?.outcome, Some(Outcome::Held(_))))
 }
 
 /// Returns the longest hold that this client may request. Returns `None` if the lookup fails.

@@ -57,8 +57,12 @@ async fn a_nested_run_recognizes_its_cluster_at_another_address_but_not_another_
         assert_eq!(joined.stdout, "ran\n");
     }
 
-    let refused = run_nested(&proxy, &[], "", &format!("--server {}", other_prefix.url()));
-    assert_failed(&refused, CONFLICT, &["orders/42 is held by"]);
+    // The holder under the other prefix has the owner `test` too.
+    for flags in [&[][..], &["--owner", "test"]] {
+        assert_succeeded(&run_nested(&proxy, flags, "", &format!("--server {}", second.url())));
+        let refused = run_nested(&proxy, flags, "", &format!("--server {}", other_prefix.url()));
+        assert_failed(&refused, CONFLICT, &["orders/42 is held by"]);
+    }
 }
 
 #[tokio::test]
@@ -168,4 +172,19 @@ async fn a_lease_without_a_token_shows_none_and_is_joined_only_on_request() {
     let joined = run_nested(&proxy, &best_effort, "", &format!("{server} --best-effort-token"));
     assert_succeeded(&joined);
     assert_eq!(joined.stdout, "ran\n");
+}
+
+/// Without `--mount-proc`, `/proc` shows the PIDs of the parent namespace.
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
+async fn a_nested_run_borrows_the_lock_if_proc_belongs_to_another_namespace() {
+    if !toolchains::probe("a user namespace", "unshare", &["-rpf", "true"]) {
+        return;
+    }
+    let deployment = Deployment::nodes(1).patient().start().await;
+
+    let run = format!("{PROGRAM} run -n --server {} b --", deployment.proxy.url());
+    let script = format!("unshare -rpf sh -c '{run} {run} echo ran; true'");
+    let output = run_job(&deployment.proxy, &[], &["sh", "-c", &script]);
+    assert_eq!(output.stdout, "ran\n", "{}", output.stderr);
 }

@@ -58,7 +58,7 @@ pub(super) async fn borrow_by_address(args: &RunArgs) -> Result<Option<BorrowedL
 pub(super) async fn borrow_by_cluster_id(args: &RunArgs) -> Result<Option<BorrowedLock>, CliError> {
     let is_candidate = is_covered(args)
         && !has_outer_address(args)
-        && enclosing_locks::nearest_cluster(&args.server) == Cluster::Same;
+        && enclosing_locks::nearest_cluster(&args.server) != Cluster::Other;
     if is_candidate && shows_outer_owner(args).await? { borrow(args).await } else { Ok(None) }
 }
 
@@ -67,10 +67,21 @@ pub(super) async fn borrow_by_cluster_id(args: &RunArgs) -> Result<Option<Borrow
 async fn shows_outer_owner(args: &RunArgs) -> Result<bool, CliError> {
     let Ok(owner) = std::env::var("REDLOCK_OWNER") else { return Ok(false) };
     let response = hold_lookup::get(&args.server, &args.name).await?;
+    // A proxy that was still starting has sent its IDs only now.
+    if enclosing_locks::nearest_cluster(&args.server) != Cluster::Same {
+        return Ok(false);
+    }
 
     let subtree_holder = response.tree.iter().flat_map(|tree| &tree.holder);
     let mut holders = response.holders.iter().chain(lock::holder(&response)).chain(subtree_holder);
-    Ok(holders.any(|holder| holder.owner == owner))
+    if !holders.any(|holder| holder.owner == owner) {
+        return Ok(false);
+    }
+
+    // Only the default owner names one process. The lock ID is exact, but an adoption outdates it.
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    let is_unique = owner.ends_with(&format!(":{}", variable("REDLOCK_RUN")));
+    Ok(is_unique || hold_lookup::is_held(&args.server, &variable("REDLOCK_LOCK_ID")).await?)
 }
 
 fn has_outer_address(args: &RunArgs) -> bool {
