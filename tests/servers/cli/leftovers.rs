@@ -90,11 +90,30 @@ async fn a_helper_that_is_terminated_turns_a_success_into_a_recorded_failure() {
     let flags = ["--once-per", "month", "--max-hold", "6s", "--grace", "100ms"];
 
     let cut = run_job(proxy, &[&["-q"], &flags[..]].concat(), &["sh", "-c", FORGOTTEN_HELPER]);
-    let report = ["left running: sleep (process ", "max_hold", "`wait`", "`trap`", "--close"];
+    let report = ["left running: sleep (process ", "max_hold", "`wait`", "`kill`", "--close"];
     assert_failed(&cut, TEMPORARY, &report);
 
     let next = run_job(proxy, &flags, &["echo", "ran"]);
     assert_failed(&next, CONFLICT, &["failed with exit code 75"]);
+}
+
+/// `run` lists the processes while they are replaced, so one listing can be empty.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_helper_that_keeps_forking_does_not_outlive_the_lease() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let script = "f() { if [ $1 = 0 ]; then exec sh -c 'echo $$ > $0; exec sleep 600' $0; fi; \
+                  f $(($1 - 1)) & }; f 200 > /dev/null 2>&1";
+
+    let flags = ["--max-hold", "6s", "--grace", "100ms"];
+    let command = ["sh", "-c", script, file.path().to_str().unwrap()];
+    let output = run_job(&deployment.proxy, &flags, &command);
+
+    assert_failed(&output, TEMPORARY, &["terminated the processes"]);
+    // On a busy machine, the lease can end before the last process starts.
+    let last = std::fs::read_to_string(file.path()).unwrap().trim().parse();
+    assert!(!last.is_ok_and(platform::is_running), "{}", output.stderr);
 }
 
 #[tokio::test]

@@ -70,6 +70,24 @@ async fn only_the_signals_of_the_keyboard_reach_the_workers_of_a_server() {
     }
 }
 
+/// `su` does that if it has seen the broadcast stop its child.
+#[tokio::test]
+async fn a_step_that_suspends_itself_after_the_sigterm_is_resumed() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let step = "trap 'kill -STOP $$; echo resumed > log; exit' TERM; echo > started; \
+                while :; do sleep 0.02; done";
+    let job = Job::start(
+        &deployment.proxy,
+        &[],
+        &format!("bash -c \"{}\"; true", step.replace('$', "\\$")),
+    )
+    .await;
+
+    job.run.signal(Signal::SIGTERM);
+    assert_eq!(job.wait_for_line("log").await, "resumed");
+    assert_eq!(job.finish().await.0, 128 + 15);
+}
+
 #[tokio::test]
 async fn the_step_of_a_stopped_script_gets_one_sigterm_and_cleans_up_under_the_lock() {
     let deployment = Deployment::nodes(1).patient().start().await;

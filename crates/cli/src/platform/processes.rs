@@ -108,11 +108,12 @@ pub(super) fn group_members(group: Pid) -> Vec<ProcessInfo> {
 }
 
 /// Returns the running descendants of this process, which must be a subreaper. Parents come before
-/// their children. Omits those in `excluded` and their descendants.
+/// their children. Omits those in `excluded` and their descendants. `keeper` is a child that adopts
+/// orphans too.
 ///
 /// Reading the whole process table of a busy machine would delay SIGKILL beyond the end of a lease.
 /// This function does that only if the kernel lacks `CONFIG_PROC_CHILDREN`.
-pub(super) fn own_descendants(excluded: &[Pid]) -> Vec<ProcessInfo> {
+pub(super) fn own_descendants(excluded: &[Pid], keeper: Option<Pid>) -> Vec<ProcessInfo> {
     if !Path::new("/proc/thread-self/children").exists() {
         return descendants(getpid(), excluded);
     }
@@ -123,7 +124,7 @@ pub(super) fn own_descendants(excluded: &[Pid]) -> Vec<ProcessInfo> {
         VecDeque::from_iter(unvisited.map(|child| (child, parent)))
     };
 
-    let mut running = Vec::new();
+    let mut running: Vec<ProcessInfo> = Vec::new();
     let mut has_read_orphans = false;
     let mut pending = unvisited_children_of(getpid());
     while let Some((pid, parent)) = pending.pop_front() {
@@ -133,11 +134,14 @@ pub(super) fn own_descendants(excluded: &[Pid]) -> Vec<ProcessInfo> {
             None => ProcessInfo::hidden(pid, parent),
         });
 
-        // A process that has exited meanwhile has left its children to this process. Only an empty
+        // A process that has exited meanwhile has left its children to a subreaper. Only an empty
         // result must be certain, so a stream of new orphans cannot keep this loop running.
-        if pending.is_empty() && (!has_read_orphans || running.is_empty()) {
+        let has_found_none = running.iter().all(|process| Some(process.pid) == keeper);
+        if pending.is_empty() && (!has_read_orphans || has_found_none) {
             has_read_orphans = true;
-            pending = unvisited_children_of(getpid());
+            for subreaper in keeper.into_iter().chain([getpid()]) {
+                pending.extend(unvisited_children_of(subreaper));
+            }
         }
     }
     running
@@ -262,9 +266,9 @@ mod tests {
         shell.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
 
         let before = read_calls();
-        let without_shell = own_descendants(&[shell_pid]);
+        let without_shell = own_descendants(&[shell_pid], None);
         let reads = read_calls() - before;
-        let with_shell = own_descendants(&[]);
+        let with_shell = own_descendants(&[], None);
         shell.wait().unwrap();
 
         let subshells =
@@ -286,7 +290,7 @@ mod tests {
         let pid = Pid::from_raw(shell.id().cast_signed());
         shell.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
 
-        for listed in [own_descendants(&[]), descendants(getpid(), &[])] {
+        for listed in [own_descendants(&[], None), descendants(getpid(), &[])] {
             let process = listed.iter().find(|process| process.pid == pid).unwrap();
             assert_eq!((&*process.program, process.parent), ("a) R (\u{fffd}\nb", getpid()));
         }

@@ -28,7 +28,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of leftovers that a message names.
 const MAX_LEFTOVERS_SHOWN: usize = 5;
 
-const REMEDIES: &str = "make the command `wait` for them, kill them in a `trap`, or pass --close \
+const REMEDIES: &str = "make the command `wait` for them, `kill` them at its end, or pass --close \
                         to leave them running without the lock";
 
 /// The state of the wait for the leftovers. Its times count from the command's exit.
@@ -39,8 +39,8 @@ struct Wait {
     sigterm_after: Option<Duration>,
     /// When the lock descriptor or a borrower last needed the lock.
     last_use: Duration,
-    /// Whether `run` can find a leftover. It stays false, because the ID of an empty process group
-    /// can be reused.
+    /// Whether `run` can find a leftover. Without a keeper, it stays false, because the ID of an
+    /// empty process group can be reused.
     has_members: bool,
     /// The last termination signal that has arrived during the wait.
     interrupted_by: Option<Signal>,
@@ -120,7 +120,8 @@ impl SupervisedCommand {
             if is_in_use {
                 wait.last_use = waited;
             }
-            wait.has_members &= self.reap(lease)?;
+            let may_have_members = wait.has_members || !self.tree.is_only_a_group();
+            wait.has_members = self.reap(lease)? && may_have_members;
 
             let must_end = is_in_use || (wait.has_members && wait.is_stopping);
             let is_settling = wait.has_members && waited < wait.last_use + SETTLE_TIMEOUT;
@@ -138,6 +139,9 @@ impl SupervisedCommand {
             let is_due = |after: &mut Duration| must_end && waited >= *after;
             if wait.sigterm_after.take_if(is_due).is_some() {
                 self.stop_leftovers(wait);
+            } else if wait.is_signalled && wait.has_members {
+                // `su` suspends itself after a broadcast if it has seen its child stop.
+                self.tree.resume_stopped();
             } else if !wait.is_stopping && notice_after.take_if(is_due).is_some() {
                 self.note(format_args!(
                     "waiting up to a minute for the processes that the command left running: {}",
