@@ -126,8 +126,9 @@ async fn the_documented_acls_suffice_with_the_quorum_counter() {
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn an_old_proxy_respects_a_lease_that_survives_a_resumption() {
     let mut cluster = empty_cluster(Deployment::on(vec![Redis::start(&ALWAYS_FSYNC)]));
-    let new = cluster.proxy().flags(&RESUME).start().await;
-    let old = cluster.proxy().program(&old_version::program()).spawn().await;
+    let builder = cluster.proxy().flags(&RESUME);
+    let new = builder.start().await;
+    let old = builder.program(&old_version::program()).spawn().await;
     old.ready().await;
 
     let request = redlockd::proto::AcquireRequest { ttl: seconds(300), ..request_for("job") };
