@@ -249,13 +249,8 @@ impl MembershipView {
         }
 
         let recovery_id = self.recovery_of(node).map(|recovery| &recovery.recovery_id);
-        // Other proxies may write no entries to a standby, so it is a witness only in a list of one.
-        let list = self.list_quorum();
-        let mut witnesses =
-            (0..self.nodes.len()).filter(|other| list.includes(*other) || list.listed() == 1);
-
         self.can_resync(node)
-            || witnesses.any(|witness| self.shows_expiry(witness))
+            || self.members().any(|witness| self.shows_expiry(witness))
             || self.nodes[node].recovery.confirmed_id() == recovery_id
     }
 
