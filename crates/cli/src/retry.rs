@@ -42,8 +42,10 @@ pub(crate) enum Retry {
         wait: Duration,
         is_quiet: bool,
     },
-    /// Repeats it for [`RETRY_TIMEOUT`] with growing delays, also under a rate limit.
-    Backoff,
+    /// Repeats it for [`RETRY_TIMEOUT`] beyond `wait` with growing delays, also under a rate limit.
+    Backoff {
+        wait: Duration,
+    },
 }
 
 /// The limits of a call at one proxy.
@@ -58,8 +60,17 @@ pub(crate) async fn call<T>(
     servers: &ServerOptions,
     call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
 ) -> Result<T, CliError> {
+    call_with_wait(servers, Duration::ZERO, call).await
+}
+
+/// Sends a call as [`call`] does, and retries it for `wait` longer.
+pub(crate) async fn call_with_wait<T>(
+    servers: &ServerOptions,
+    wait: Duration,
+    call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
+) -> Result<T, CliError> {
     let attempt = Attempt { timeout: ATTEMPT_TIMEOUT, on_close: OnClose::Reset };
-    Ok(call_in_turn(servers, 0, Retry::Backoff, attempt, call).await?.1)
+    Ok(call_in_turn(servers, 0, Retry::Backoff { wait }, attempt, call).await?.1)
 }
 
 /// Sends a call to each proxy in turn, from the index `first`, until one serves it. Returns that
@@ -75,7 +86,7 @@ pub(crate) async fn call_in_turn<T>(
     connection::prefetch_fallbacks(&proxies);
     let is_transient = |error: &CliError| {
         error.needs_another_proxy()
-            || (retry == Retry::Backoff && error.code == ExitCode::TEMPORARY)
+            || (matches!(retry, Retry::Backoff { .. }) && error.code == ExitCode::TEMPORARY)
     };
 
     let started = clock::now();
@@ -102,7 +113,7 @@ pub(crate) async fn call_in_turn<T>(
         let (delay, time_limit) = match retry {
             Retry::Never => return Err(error),
             Retry::Wait { wait, .. } => (RECONNECT_INTERVAL, wait),
-            Retry::Backoff => (with_jitter(backoff), RETRY_TIMEOUT),
+            Retry::Backoff { wait } => (with_jitter(backoff), wait.saturating_add(RETRY_TIMEOUT)),
         };
         let now = clock::now();
         if now + delay - started >= time_limit {

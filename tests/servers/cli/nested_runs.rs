@@ -7,6 +7,7 @@ use redlockd::proto::AcquireRequest;
 use super::leftovers::{AFTER_THE_COMMAND, CLOSE_DESCRIPTOR};
 use super::run::{run_command, run_job, wait_for_line};
 use super::{CONFLICT, DONE, TEMPORARY, UNAVAILABLE, assert_failed, assert_succeeded};
+use crate::support::fault_gate::FaultGate;
 use crate::support::*;
 
 /// Runs `PREFIX redlockd run -n FLAGS orders/42 -- echo ran` under an outer run of that lock.
@@ -57,12 +58,37 @@ async fn a_nested_run_recognizes_its_cluster_at_another_address_but_not_another_
         assert_eq!(joined.stdout, "ran\n");
     }
 
-    // The holder under the other prefix has the owner `test` too.
-    for flags in [&[][..], &["--owner", "test"]] {
+    // The holder under the other prefix has the owner `test` too, so it may be the outer run.
+    for (flags, code, message) in [
+        (&[][..], CONFLICT, "orders/42 is held by"),
+        (&["--owner", "test"], UNAVAILABLE, "give both runs the same --server"),
+    ] {
         assert_succeeded(&run_nested(&proxy, flags, "", &format!("--server {}", second.url())));
         let refused = run_nested(&proxy, flags, "", &format!("--server {}", other_prefix.url()));
-        assert_failed(&refused, CONFLICT, &["orders/42 is held by"]);
+        assert_failed(&refused, code, &[message]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_nested_run_waits_for_a_cluster_whose_proxy_has_no_node_yet() {
+    let staging = Deployment::nodes(1).patient().start().await;
+    let node = Redis::start(&[]);
+    let gate = FaultGate::in_front_of(node.port).await;
+    gate.refuse();
+    let builder = Proxy::builder().urls(&[gate.url()]).patient().flags(&BOOTSTRAP_NOW);
+    let production = builder.spawn().await;
+
+    let nested = format!("{PROGRAM} run -w 2m --server {} orders/42 -- echo ran", production.url());
+    let mut run = run_command(&[&staging.proxy], &[], &["sh", "-c", &nested]);
+    let run = tokio::task::spawn_blocking(move || run.output().unwrap());
+    // The outage outlasts the retries of a run without `--wait`.
+    tokio::time::sleep(std::time::Duration::from_secs(12)).await;
+    gate.open();
+
+    let output = CommandOutput::from(run.await.unwrap());
+    assert_succeeded(&output);
+    assert_eq!(output.stdout, "ran\n");
 }
 
 #[tokio::test]

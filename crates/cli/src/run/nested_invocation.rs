@@ -5,15 +5,18 @@
 //! because the outer `run` waits for its borrowers, or terminates them before its lease expires.
 
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use nix::unistd::{Pid, getpid};
+use redlock_proto::GetRequest;
+use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_types::text;
 use redlockd_format::lock;
 
 use super::enclosing_locks::{self, Cluster};
 use super::{RunArgs, borrowers, exec_wrapper};
 use crate::platform::descends_from;
-use crate::{CliError, ExitCode, hold_lookup};
+use crate::{CliError, ExitCode, hold_lookup, retry};
 
 /// The permission to run a command under the lock of an outer `run`.
 pub(super) struct BorrowedLock {
@@ -54,19 +57,24 @@ pub(super) async fn borrow_by_address(args: &RunArgs) -> Result<Option<BorrowedL
 }
 
 /// Borrows the lock of an outer `run` that has other addresses for the same cluster. Call it once a
-/// proxy has responded.
-pub(super) async fn borrow_by_cluster_id(args: &RunArgs) -> Result<Option<BorrowedLock>, CliError> {
+/// proxy has responded. `wait` is the rest of the time to wait for the lock.
+pub(super) async fn borrow_by_cluster_id(
+    args: &RunArgs,
+    wait: Duration,
+) -> Result<Option<BorrowedLock>, CliError> {
     let is_candidate = is_covered(args)
         && !has_outer_address(args)
         && enclosing_locks::nearest_cluster(&args.server) != Cluster::Other;
-    if is_candidate && shows_outer_owner(args).await? { borrow(args).await } else { Ok(None) }
+    if is_candidate && shows_outer_owner(args, wait).await? { borrow(args).await } else { Ok(None) }
 }
 
 /// Returns whether this run's proxies report the outer `run` as a holder of the lock. Proxies with
 /// different key prefixes have the same cluster IDs, but separate locks.
-async fn shows_outer_owner(args: &RunArgs) -> Result<bool, CliError> {
+async fn shows_outer_owner(args: &RunArgs, wait: Duration) -> Result<bool, CliError> {
     let Ok(owner) = std::env::var("REDLOCK_OWNER") else { return Ok(false) };
-    let response = hold_lookup::get(&args.server, &args.name).await?;
+    let request = GetRequest { name: args.name.clone(), ..Default::default() };
+    let get = async |calls| LockServiceClient::new(calls).get(request.clone()).await;
+    let response = retry::call_with_wait(&args.server, wait, get).await?;
     // A proxy that was still starting has sent its IDs only now.
     if enclosing_locks::nearest_cluster(&args.server) != Cluster::Same {
         return Ok(false);
@@ -81,7 +89,17 @@ async fn shows_outer_owner(args: &RunArgs) -> Result<bool, CliError> {
     // Only the default owner names one process. The lock ID is exact, but an adoption outdates it.
     let variable = |name| std::env::var(name).unwrap_or_default();
     let is_unique = owner.ends_with(&format!(":{}", variable("REDLOCK_RUN")));
-    Ok(is_unique || hold_lookup::is_held(&args.server, &variable("REDLOCK_LOCK_ID")).await?)
+    if is_unique || hold_lookup::is_held(&args.server, &variable("REDLOCK_LOCK_ID")).await? {
+        return Ok(true);
+    }
+
+    // Acquiring the lock instead could report a conflict with the outer `run`.
+    let text = format!(
+        "{}: the holder has the --owner of the outer `redlockd run`, but another lock ID; give \
+         both runs the same --server, or remove --owner from the outer one",
+        text::name(&args.name)
+    );
+    Err(CliError::new(ExitCode::UNAVAILABLE, text))
 }
 
 fn has_outer_address(args: &RunArgs) -> bool {
