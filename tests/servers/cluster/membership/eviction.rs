@@ -84,7 +84,7 @@ async fn a_policy_that_changes_later_soon_protects_the_existing_holds() {
     assert_eq!(run(&proxy, &["hold", "daily", "--for", "9h", "--reason", "done"]).code, 0);
     // A repair has read the new hold, so the next one would be due in ten minutes.
     until("the repair", || async {
-        (proxy.metric_sum("redlock_hold_index_entries", "").await > 0.0).then_some(())
+        (proxy.metric_sum("redlock_group_hold_index_entries", "").await > 0.0).then_some(())
     })
     .await;
 

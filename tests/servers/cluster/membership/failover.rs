@@ -8,8 +8,11 @@ use crate::support::fault_gate::FaultGate;
 async fn replicate(replica: &Redis, primary: &Redis) {
     primary.cli(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
     replica.cli(&["REPLICAOF", "127.0.0.1", &primary.port.to_string()]);
+    // Either server can be the last one to notice the end of the transfer.
+    let online = format!("port={},state=online", replica.port);
     until("the replica to sync", || async {
-        (replica.info("master_link_status") == "up").then_some(())
+        let is_listed = primary.cli(&["INFO", "replication"]).contains(&online);
+        (is_listed && replica.info("master_link_status") == "up").then_some(())
     })
     .await;
 }
