@@ -169,9 +169,9 @@ async fn a_retry_with_a_higher_attempt_replaces_the_lock_and_no_other_does() {
     assert!(is_held(&mut client, &third.lock_id).await);
 
     // A repeat after a release is a new acquire, whatever its number.
-    for lock_id in [&third.lock_id, &other_name.lock_id] {
-        assert_eq!(release(&mut client, lock_id).await, ReleaseOutcome::Released);
-    }
+    // A release through another proxy could overtake the grant on its way to a slow node.
+    assert_eq!(release(&mut elsewhere, &third.lock_id).await, ReleaseOutcome::Released);
+    assert_eq!(release(&mut client, &other_name.lock_id).await, ReleaseOutcome::Released);
     cluster.wait_for_no_keys().await;
     let again = granted(&mut client, request(1)).await;
     assert!(token(&again) > token(&third));
