@@ -27,20 +27,20 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Opens the access file and the audit log named in the configuration.
 pub(crate) fn load_rules(
     config: &ProxyConfig,
-    coordinator: &NodeGroupRouter,
+    router: &NodeGroupRouter,
 ) -> Result<AccessRules, String> {
     let audit = config.audit.file.as_deref().map(|path| {
-        let env = coordinator.env().clone();
-        let metrics = coordinator.metrics().clone();
-        let opened = AuditLog::open(path, config.audit.leases, coordinator.name(), env, metrics);
+        let env = router.env().clone();
+        let metrics = router.metrics().clone();
+        let opened = AuditLog::open(path, config.audit.leases, router.name(), env, metrics);
         opened.map(Arc::new).map_err(|error| format!("audit.file {}: {error}", path.display()))
     });
     let default = DefaultPolicy::new(
         exposure::default_rules(config),
-        coordinator.env().clone(),
-        coordinator.metrics().clone(),
+        router.env().clone(),
+        router.metrics().clone(),
     );
-    Ok(AccessRules { file: access(config, coordinator)?, default, audit: audit.transpose()? })
+    Ok(AccessRules { file: access(config, router)?, default, audit: audit.transpose()? })
 }
 
 /// Fails if clients would send bearer tokens in plaintext to a non-loopback port, unless
@@ -70,12 +70,12 @@ pub(crate) fn check_token_transport(
 
 fn access(
     config: &ProxyConfig,
-    coordinator: &NodeGroupRouter,
+    router: &NodeGroupRouter,
 ) -> Result<Option<Arc<AccessFile>>, String> {
     let Some(path) = &config.access.file else { return Ok(None) };
 
-    let env = coordinator.env().clone();
-    let metrics = coordinator.metrics().clone();
+    let env = router.env().clone();
+    let metrics = router.metrics().clone();
     let validate = {
         let config = config.clone();
         Box::new(move |access: &AccessPolicy| check_token_transport(&config, access))
@@ -111,13 +111,13 @@ pub(crate) async fn run_reloader(
     tls: [Option<Arc<ServerTls>>; 2],
     rules: AccessRules,
     reload: Arc<Notify>,
-    coordinator: Arc<NodeGroupRouter>,
+    router: Arc<NodeGroupRouter>,
 ) {
     if tls[0].is_none() && !rules.needs_credentials() {
         return;
     }
 
-    let metrics = coordinator.metrics();
+    let metrics = router.metrics();
     let report = |file: &str, outcome: Option<Result<(), String>>| {
         if let Some(outcome) = outcome {
             audit_reload(&rules, file, outcome.err().as_deref());

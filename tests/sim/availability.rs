@@ -26,7 +26,7 @@ pub async fn require_all_votes(
     loop {
         world.shared.sleep(POLL_INTERVAL).await;
         let problem = proxies.clone().find_map(|proxy| {
-            let nodes = world.proxy(proxy).coordinator.weakest().nodes();
+            let nodes = world.proxy(proxy).router.weakest().nodes();
             let why = nodes.iter().map(|node| node.condition().1).find(|why| !why.is_empty())?;
             Some(format!("a node has not voted at proxy {proxy} for {limit:?}: {why}"))
         });

@@ -364,7 +364,7 @@ impl Run<'_> {
 
         let call = async {
             proxy.gate.wait_until_running(shared.time).await;
-            proxy.coordinator.weakest().end_quarantine().await
+            proxy.router.weakest().end_quarantine().await
         };
         let result = tokio::select! {
             biased;

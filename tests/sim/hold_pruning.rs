@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use crate::holds::{HOLD, TTL_MS};
 use crate::partial::{is_lease_traffic, ttl};
-use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
+use crate::scripted::{ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::net::OpFilter;
 use crate::world::proxy::LockRequest;
 use crate::world::{EU, SecondProxyConfig, WorldConfig};
@@ -28,7 +28,7 @@ pub const MANY_HOLDS: &str = "many holds after a slow repair";
 pub fn scenarios() -> Vec<ScriptedScenario> {
     let scenario = |name, nodes, moves, script| ScriptedScenario {
         name,
-        size: WorldConfig { nodes, moves, max_ttl: ttl(TTL_MS), ..SIZE },
+        size: WorldConfig { max_ttl: ttl(TTL_MS), ..crate::holds::size(nodes, moves) },
         script,
     };
     let mut two_prefixes =
@@ -78,7 +78,7 @@ fn minority(stage: &ScenarioDriver) -> Vec<usize> {
 }
 
 fn start_repair(stage: &ScenarioDriver, proxy: usize, index_limit: usize) -> JoinHandle<()> {
-    let router = stage.world.proxy(proxy).coordinator.clone();
+    let router = stage.world.proxy(proxy).router.clone();
     tokio::spawn(async move { router.run_hold_repairs(index_limit).await })
 }
 

@@ -5,8 +5,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
+use redlockd_cluster::groups::HoldRepair;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::HoldMode;
+use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
 use redlockd_redis::node::Operation;
 
 use crate::fake_redis::EvictionPolicy;
@@ -24,12 +26,16 @@ const PREFIX: &str = "orders/";
 pub const LOCK: &str = "orders/42";
 const BOTH_GROUPS: [usize; 6] = [0, 1, 2, 4, 5, 6];
 
+/// Returns a cluster for scenarios with holds. With one group, a scenario starts the repair itself,
+/// so that the repair cannot hide a fault of the rule under test.
+pub fn size(nodes: usize, moves: bool) -> WorldConfig {
+    let hold_repair = if moves { HoldRepair::Automatic } else { HoldRepair::Manual };
+    WorldConfig { nodes, moves, hold_repair, max_ttl: ttl(TTL_MS), ..SIZE }
+}
+
 pub fn scenarios() -> Vec<ScriptedScenario> {
-    let scenario = |name, nodes, moves, script| ScriptedScenario {
-        name,
-        size: WorldConfig { nodes, moves, max_ttl: ttl(TTL_MS), ..SIZE },
-        script,
-    };
+    let scenario =
+        |name, nodes, moves, script| ScriptedScenario { name, size: size(nodes, moves), script };
 
     let mut scenarios = vec![
         scenario("length of a hold", 3, false, |stage| boxed(length_of_a_hold(stage))),
@@ -93,7 +99,7 @@ impl ScenarioDriver {
             self.try_acquire("rival", proxy, TTL_MS).await.is_none(),
         );
 
-        let status = self.world.proxy(proxy).coordinator.get(&crate::partial::name(LOCK)).await;
+        let status = self.world.proxy(proxy).router.get(&crate::partial::name(LOCK)).await;
         let left =
             status.ok().and_then(|status| status.held).map_or(Duration::ZERO, |held| held.left);
         self.require("the time of the hold", left.abs_diff(HOLD) < HOLD / 100);
@@ -111,7 +117,7 @@ impl ScenarioDriver {
                 return self.require("no lock for a caller that keeps trying", false);
             }
             // The callers hurry during a recovery, so that their keys change under its writes.
-            let longest_pause_ms = if proxy.coordinator.ready().is_ok() { 200 } else { 1 };
+            let longest_pause_ms = if proxy.router.ready().is_ok() { 200 } else { 1 };
             self.world.shared.sleep(self.world.shared.span(0, longest_pause_ms)).await;
         };
 
@@ -122,9 +128,10 @@ impl ScenarioDriver {
         }
     }
 
-    /// Starts the background repair, which simulated proxies with one group do not run by default.
+    /// Starts the background repair in a cluster with [`HoldRepair::Manual`].
     pub fn start_repairs(&self, proxy: usize) {
-        tokio::spawn(self.world.proxy(proxy).coordinator.clone().run_migrations());
+        let router = self.world.proxy(proxy).router.clone();
+        tokio::spawn(async move { router.run_hold_repairs(MAX_INDEX_SIZE).await });
     }
 
     /// Empties all nodes but the last at once, and waits for the end of the quarantine.

@@ -104,7 +104,6 @@ enum Expected {
 async fn random_holds(stage: ScenarioDriver) {
     let shared = &stage.world.shared;
     let WorldConfig { nodes, moves, .. } = stage.world.size;
-    (0..2).filter(|_| !moves).for_each(|proxy| stage.start_repairs(proxy));
 
     let mut expected = Expected::Free;
     let mut first_site = 0;
@@ -181,14 +180,14 @@ async fn operate(
         }
         _ if pick == 0 => (
             matches!(
-                proxy.coordinator.revoke(&lock, None, RevokeMode::Now).await,
+                proxy.router.revoke(&lock, None, RevokeMode::Now).await,
                 Ok(RevokeOutcome::Deleted(_))
             ),
             Expected::Free,
         ),
         Expected::Running(id) if pick == 1 => {
-            let mut adoption = proxy.coordinator.adoption(id, ttl(TTL_MS), 1);
-            let status = proxy.coordinator.adopt(&mut adoption, proxy.coordinator.now()).await;
+            let mut adoption = proxy.router.adoption(id, ttl(TTL_MS), 1);
+            let status = proxy.router.adopt(&mut adoption, proxy.router.now()).await;
             (status.is_ok_and(|status| status.held), Expected::Running(adoption.new))
         }
         Expected::Running(id) if pick == 2 => (
@@ -201,10 +200,7 @@ async fn operate(
         Expected::Released => {
             let time = keep_for.mul_f64([1.0, 0.5, 1.5][pick - 1]);
             (
-                matches!(
-                    proxy.coordinator.change_hold(&lock, time).await,
-                    Ok(HoldChange::Changed(_))
-                ),
+                matches!(proxy.router.change_hold(&lock, time).await, Ok(HoldChange::Changed(_))),
                 kept,
             )
         }

@@ -72,7 +72,7 @@ async fn slow_distant_node(stage: ScenarioDriver) {
     };
     let reads = async {
         for number in 0..u32::MAX {
-            let _ = stage.world.proxy(0).coordinator.get(&name(&format!("job {number}"))).await;
+            let _ = stage.world.proxy(0).router.get(&name(&format!("job {number}"))).await;
             stage.world.shared.sleep(timeout * 3 / 10).await;
         }
     };

@@ -74,7 +74,7 @@ async fn old_snapshot(stage: ScenarioDriver, sites: &'static [usize]) {
     }
 
     stage.require("the command", stage.set_nodes(proxy, &FIVE).await);
-    let voting = || stage.world.proxy(proxy).coordinator.weakest().voting();
+    let voting = || stage.world.proxy(proxy).router.weakest().voting();
     stage.eventually("the first step", || voting() == 4).await;
     for &site in sites {
         let down = Duration::from_millis(1);
@@ -90,7 +90,6 @@ async fn job_during_a_step(stage: ScenarioDriver, hold_for: Option<Duration>, re
     let [proxy, other] = stage.replace_proxies(&FIVE[..4]).await;
     let request = LockRequest { hold_for, ..stage.request("ann", LOCK, TTL_MS) };
     let Some(id) = stage.hold(proxy, &request).await else { return };
-    stage.start_repairs(other);
 
     let job = async {
         let mut renewed = stage.world.shared.now();

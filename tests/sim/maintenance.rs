@@ -114,7 +114,7 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
 
         // Without the command, that proxy would store `resume` while the other is cut off.
         if (1..PROXIES).contains(&first_resuming) {
-            let groups = world.proxy(0).coordinator.clone();
+            let groups = world.proxy(0).router.clone();
             groups.weakest().set_data_loss_policy(DataLossPolicy::Wait).await.unwrap();
         }
 

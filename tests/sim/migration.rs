@@ -62,7 +62,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
 
 impl ScenarioDriver {
     pub async fn start_migration(&self, proxy: usize, prefix: &str, to: &str) -> bool {
-        self.world.proxy(proxy).coordinator.start_migration(prefix, to).await.is_ok()
+        self.world.proxy(proxy).router.start_migration(prefix, to).await.is_ok()
     }
 }
 
@@ -152,7 +152,7 @@ async fn partial_adoption(stage: ScenarioDriver, new_group_fails: bool) {
         return stage.require("ann's locks", false);
     };
 
-    let groups = stage.world.proxy(0).coordinator.clone();
+    let groups = stage.world.proxy(0).router.clone();
     let id = &held.granted.id;
     stage.require(
         "the revocation",

@@ -74,7 +74,7 @@ impl ScenarioDriver {
 
     /// Waits for at most `ms` until the proxy's table assigns the prefix to `group`.
     pub async fn require_group(&self, proxy: usize, group: &str, ms: u64) {
-        let is_there = || self.world.proxy(proxy).coordinator.group_of(&name(LOCK)) == group;
+        let is_there = || self.world.proxy(proxy).router.group_of(&name(LOCK)) == group;
         self.wait_until(ms, is_there).await;
         self.require(&format!("the prefix in {group}"), is_there());
     }
@@ -110,9 +110,9 @@ async fn delayed_copy(stage: ScenarioDriver, is_released_after_commit: bool) {
     stage.stall_requests(1, &DESTINATION, Some(|op| matches!(op, Operation::CopyLease { .. })));
     let proxy = stage.world.proxy(1);
     let renewed = id.clone();
-    tokio::spawn(async move {
-        proxy.coordinator.renew(&renewed, ttl(MAX_TTL_MS), proxy.coordinator.now()).await
-    });
+    tokio::spawn(
+        async move { proxy.router.renew(&renewed, ttl(MAX_TTL_MS), proxy.router.now()).await },
+    );
     stage.wait(100).await;
 
     if is_released_after_commit {
@@ -159,7 +159,7 @@ async fn list_with_an_outdated_table(stage: ScenarioDriver) {
         seen_by: None,
         owner: None,
     };
-    let page = stage.world.proxy(1).coordinator.list(&query).await;
+    let page = stage.world.proxy(1).router.list(&query).await;
 
     stage.require_group(1, EU, 0).await;
     stage.require(
@@ -218,8 +218,8 @@ async fn acquire_with_an_outdated_table(stage: ScenarioDriver) {
 async fn dead_destination_counter(stage: ScenarioDriver) {
     stage.begin().await;
     stage.pause_server(DESTINATION_COUNTER);
-    stage.wait_until(12_000, || stage.world.proxy(0).coordinator.routes().moving().is_none()).await;
-    stage.require("the abort", stage.world.proxy(0).coordinator.routes().moving().is_none());
+    stage.wait_until(12_000, || stage.world.proxy(0).router.routes().moving().is_none()).await;
+    stage.require("the abort", stage.world.proxy(0).router.routes().moving().is_none());
     stage.require_group(0, DEFAULT_GROUP, 0).await;
 }
 
@@ -238,7 +238,7 @@ async fn token_after_the_freeze(stage: ScenarioDriver) {
 
     stage
         .wait_until(2_000, || {
-            stage.world.proxy(0).coordinator.routes().phase(PREFIX) == Some(MigrationPhase::Frozen)
+            stage.world.proxy(0).router.routes().phase(PREFIX) == Some(MigrationPhase::Frozen)
         })
         .await;
 
@@ -269,7 +269,7 @@ async fn abort_after_the_commit(stage: ScenarioDriver) {
     stage.require_group(0, EU, 2_000).await;
 
     stage.stall_requests(1, &SOURCE, None);
-    let table = stage.world.proxy(1).coordinator.start_migration(PREFIX, DEFAULT_GROUP).await;
+    let table = stage.world.proxy(1).router.start_migration(PREFIX, DEFAULT_GROUP).await;
     stage.require(
         "the commit at both proxies",
         table.is_ok_and(|table| **table.placement_of_prefix(PREFIX).group() == *EU),
@@ -334,7 +334,7 @@ async fn forced_move(stage: ScenarioDriver) {
     }
     stage.wait(500).await;
 
-    let groups = stage.world.proxy(0).coordinator.clone();
+    let groups = stage.world.proxy(0).router.clone();
     stage.require("no normal move", groups.start_migration(PREFIX, DEFAULT_GROUP).await.is_err());
     stage.require("the forced move", groups.force_migration(PREFIX, DEFAULT_GROUP).await.is_ok());
     stage.acquire_and_release_within(MAX_TTL_MS + 2_000, "bob", 1).await;

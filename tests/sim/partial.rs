@@ -126,7 +126,7 @@ impl ScenarioDriver {
     pub async fn require_ended(&self, proxy: usize, id: &LockId) {
         self.require_not_renewed(proxy, id).await;
 
-        let groups = self.world.proxy(proxy).coordinator.clone();
+        let groups = self.world.proxy(proxy).router.clone();
         let mut adoption = groups.adoption(id.clone(), ttl(1_000), 100);
         self.require(
             "no adoption of an ended lease",

@@ -94,7 +94,7 @@ impl ScenarioDriver {
     }
 
     fn settings(&self, proxy: usize) -> StoredSettings {
-        self.world.proxy(proxy).coordinator.weakest().stored_settings().unwrap()
+        self.world.proxy(proxy).router.weakest().stored_settings().unwrap()
     }
 
     /// Waits for at most 30 seconds, and records a violation unless `condition` then holds.
@@ -110,13 +110,13 @@ impl ScenarioDriver {
 
     pub async fn set_nodes(&self, proxy: usize, sites: &[usize]) -> bool {
         let names: Vec<Arc<str>> = sites.iter().map(|site| format!("n{site}").into()).collect();
-        self.world.proxy(proxy).coordinator.weakest().set_nodes(&names).await.is_ok()
+        self.world.proxy(proxy).router.weakest().set_nodes(&names).await.is_ok()
     }
 
     pub async fn wait_for_list(&self, proxy: usize, sites: &[usize]) {
         self.eventually(&format!("the list {sites:?}"), || {
             let settings = self.settings(proxy);
-            let voting = self.world.proxy(proxy).coordinator.weakest().voting();
+            let voting = self.world.proxy(proxy).router.weakest().voting();
             let is_stored =
                 sites.iter().all(|site| settings.nodes.contains(&format!("n{site}").into()));
             is_stored
@@ -241,9 +241,7 @@ async fn random_list_changes(stage: ScenarioDriver) {
     }
 
     stage.wait(4_000).await;
-    stage
-        .eventually("a quorum", || stage.world.proxy(proxies[0]).coordinator.ready().is_ok())
-        .await;
+    stage.eventually("a quorum", || stage.world.proxy(proxies[0]).router.ready().is_ok()).await;
     stage.change_nodes(proxies[0], &FIVE[..3]).await;
     workload.stop().await;
 }
@@ -344,10 +342,7 @@ async fn data_loss_while_lowering(stage: ScenarioDriver) {
     let short = stage.world.add_proxy_with_max_ttl(ttl(1_000));
     stage.without(0, &[2], stage.hold(0, &stage.request("ann", "orders/42", TTL_MS))).await;
 
-    stage.require(
-        "the command",
-        stage.world.proxy(0).coordinator.set_max_ttl(ttl(1_000)).await.is_ok(),
-    );
+    stage.require("the command", stage.world.proxy(0).router.set_max_ttl(ttl(1_000)).await.is_ok());
     stage.wait(1_500).await;
     stage.require(
         "no longer lease",
@@ -365,10 +360,7 @@ async fn data_loss_while_lowering(stage: ScenarioDriver) {
 /// Lowers `max_ttl`, which shortens the next quarantine, and raises it again.
 async fn lowered_max_ttl(stage: ScenarioDriver) {
     let short = stage.world.add_proxy_with_max_ttl(ttl(1_000)).number;
-    stage.require(
-        "the command",
-        stage.world.proxy(0).coordinator.set_max_ttl(ttl(1_000)).await.is_ok(),
-    );
+    stage.require("the command", stage.world.proxy(0).router.set_max_ttl(ttl(1_000)).await.is_ok());
     stage
         .eventually("the lower value", || stage.settings(short).max_ttl == Duration::from_secs(1))
         .await;
@@ -384,7 +376,7 @@ async fn lowered_max_ttl(stage: ScenarioDriver) {
 
     stage.require(
         "the second command",
-        stage.world.proxy(short).coordinator.set_max_ttl(ttl(TTL_MS)).await.is_ok(),
+        stage.world.proxy(short).router.set_max_ttl(ttl(TTL_MS)).await.is_ok(),
     );
     stage
         .eventually("the higher value", || {
@@ -399,7 +391,7 @@ async fn lowering_between_steps(stage: ScenarioDriver) {
     let partial = stage.add_proxy(&[2, 3, 4]).await;
     let workload = stage.start_workload(&[partial, 0, 1], false);
 
-    let groups = stage.world.proxy(0).coordinator.clone();
+    let groups = stage.world.proxy(0).router.clone();
     stage.require("the limit", groups.set_max_ttl(ttl(SHORT_TTL_MS)).await.is_ok());
     stage.change_nodes(0, &[0, 1, 2]).await;
     stage.wait(SHORT_TTL_MS).await;

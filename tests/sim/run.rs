@@ -10,6 +10,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use redlockd_cluster::groups::HoldRepair;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::FencingCounterKind;
 
@@ -92,6 +93,7 @@ impl RunConfig {
             counter,
             second: SecondProxyConfig::Same,
             moves: false,
+            hold_repair: HoldRepair::Automatic,
         };
 
         let clients = rng.random_range(4..=7);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use redlockd_cluster::groups::HoldRepair;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::FencingCounterKind;
 use tokio::task::JoinHandle;
@@ -43,6 +44,7 @@ pub const SIZE: WorldConfig = WorldConfig {
     counter: FencingCounterKind::Designated,
     second: SecondProxyConfig::Same,
     moves: false,
+    hold_repair: HoldRepair::Automatic,
 };
 
 /// A named sequence of faults and requests, with the cluster on which it runs.
@@ -215,7 +217,7 @@ impl ScenarioDriver {
         // Give the proxy time to detect a fault that was just injected.
         self.wait(500).await;
         for _ in 0..1_000 {
-            if self.world.proxy(proxy).coordinator.weakest().voting() >= nodes {
+            if self.world.proxy(proxy).router.weakest().voting() >= nodes {
                 break;
             }
             self.wait(20).await;

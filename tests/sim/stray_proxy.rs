@@ -126,8 +126,8 @@ async fn start_clusters(world: &Arc<World>) -> WrongServers {
     world.shared.sleep(Duration::from_secs(2)).await;
 
     if world.shared.one_in(2) {
-        let id = world.proxy(0).coordinator.weakest().read_membership(MembershipView::cluster_id);
-        world.shared.state().configured_ids.extend(id.flatten().map(|id| (STRAY, id)));
+        let id = world.proxy(0).router.weakest().read_membership(MembershipView::cluster_id);
+        world.shared.state().configured_ids.extend(id.map(|id| (STRAY, id)));
     }
     servers
 }

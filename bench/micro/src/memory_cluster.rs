@@ -3,21 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd_cluster::coordinator::Coordinator;
 use redlockd_cluster::coordinator::acquire::request::AcquireRequest;
 use redlockd_cluster::coordinator::caller_info::CallerInfo;
-use redlockd_cluster::coordinator::health::node_observer::NodeObserver;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
-use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
-use redlockd_cluster::coordinator::token::designated_counter::CounterServerClient;
-use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
+use redlockd_cluster::groups::builder::{GroupServers, GroupSettings, ProxyBuilder, Server};
 use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::lease::{LockName, Ttl};
-use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
-use redlockd_engine::quorum::Quorum;
-use redlockd_redis::metrics::{Metrics, NodeMetrics, Registry};
-use redlockd_redis::node::link::{LinkConfig, NodeLink};
-use redlockd_redis::node::membership::{MembershipHandle, SharedMembershipState};
-use redlockd_redis::node::time_and_random::Env;
+use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
+use redlockd_redis::metrics::Registry;
+use redlockd_redis::node::link::LinkConfig;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep};
 
@@ -59,36 +54,12 @@ pub struct MemoryCluster {
 impl MemoryCluster {
     /// Starts the coordinator and waits until all nodes can vote. Must run on [`runtime`].
     pub async fn start() -> Self {
-        let env: Arc<dyn Env> = Arc::new(FixedEnv::default());
-        let names: Vec<Arc<str>> = (1..=NODES).map(|number| format!("n{number}").into()).collect();
-        let metrics = Arc::new(
-            Registry::new()
-                .expect("the built-in histogram buckets are valid")
-                .metrics(&names, Some(&Arc::from("fence"))),
-        );
-        let quorum = Quorum::of(NODES).expect("the benchmark's node count is valid");
-        let membership = SharedMembershipState::new(cluster(&names), quorum, env.now(), 0);
-        let links: Vec<Arc<NodeLink>> = (0..NODES)
-            .map(|node| {
-                link(
-                    node,
-                    &names,
-                    &env,
-                    metrics.node(node),
-                    Some(MembershipHandle::new(&membership, node)),
-                )
-            })
-            .collect();
-        let counter = counter(&links, &names, &env, &metrics, membership, quorum);
-        links.iter().for_each(run_link);
-        let settings = CoordinatorSettings {
-            quorum,
-            key_prefix: "lock:".to_owned(),
-            drift: DriftFactor::DEFAULT,
-            max_waiters_per_name: 1_000,
-            handover_limit: 16,
-        };
-        let coordinator = Coordinator::new(settings, links, counter, env, metrics);
+        let registry = Registry::new().expect("the built-in histogram buckets are valid");
+        let builder = ProxyBuilder::new(Arc::new(FixedEnv::default()), Arc::new(registry));
+        let spawn = &mut |_, task| drop(tokio::spawn(task));
+        let router = builder.build("micro".into(), &[settings()], spawn);
+
+        let coordinator = router.weakest().workers[0].coordinator.clone();
         while coordinator.voting() < NODES || coordinator.ready().is_err() {
             sleep(Duration::from_millis(1)).await;
         }
@@ -116,68 +87,28 @@ impl MemoryCluster {
     }
 }
 
-fn cluster(names: &[Arc<str>]) -> ClusterConfig {
-    let (counter, drift) = (FencingCounterKind::Designated, DriftFactor::DEFAULT);
-    ClusterConfig {
-        nodes: names.to_vec(),
-        counter,
-        max_ttl: ttl(300_000),
-        drift,
+fn settings() -> GroupSettings<'static> {
+    let names: Vec<Arc<str>> = (1..=NODES).map(|number| format!("n{number}").into()).collect();
+    let max_ttl = ttl(300_000);
+    let cluster = ClusterConfig {
+        nodes: names.clone(),
+        counter: FencingCounterKind::Designated,
+        max_ttl,
+        drift: DriftFactor::DEFAULT,
         bootstrap: false,
         can_resync: true,
-        group: Default::default(),
-    }
-}
+        group: NodeGroupConfig { key_prefix: "lock:".into(), ..NodeGroupConfig::default() },
+    };
 
-/// Creates the link to a lock node, or to the token counter if `membership` is `None`.
-fn link(
-    index: usize,
-    names: &[Arc<str>],
-    env: &Arc<dyn Env>,
-    events: NodeMetrics,
-    membership: Option<MembershipHandle>,
-) -> Arc<NodeLink> {
-    let address = if membership.is_some() { names[index].clone() } else { "fence".into() };
-    let node = Box::new(MemoryNode::new(&address, &names.join(",")));
-    let timing = LinkConfig::new(TIMEOUT, ttl(300_000).as_duration());
-    Arc::new(NodeLink::new(
-        index,
-        address,
-        node,
-        timing,
-        env.clone(),
-        Box::new(NodeObserver::new(events)),
-        membership,
-    ))
-}
-
-fn counter(
-    links: &[Arc<NodeLink>],
-    names: &[Arc<str>],
-    env: &Arc<dyn Env>,
-    metrics: &Arc<Metrics>,
-    membership: Arc<SharedMembershipState>,
-    quorum: Quorum,
-) -> FencingCounter {
-    let fence = link(
-        0,
-        names,
-        env,
-        metrics.fence().expect("metrics for the token counter were registered"),
-        None,
-    );
-    run_link(&fence);
-    let blocks = TokenBlockAllocator::new(links.to_vec(), quorum, env.clone());
-    FencingCounter::Designated(CounterServerClient::new(
-        fence,
-        blocks,
-        membership,
-        env.clone(),
-        metrics.clone(),
-    ))
-}
-
-fn run_link(link: &Arc<NodeLink>) {
-    let link = link.clone();
-    tokio::spawn(async move { link.run().await });
+    GroupSettings::new(cluster, move || {
+        let server = |address: &Arc<str>| Server {
+            address: address.clone(),
+            node: Box::new(MemoryNode::new(address, &names.join(","))),
+            link: LinkConfig::new(TIMEOUT, max_ttl.as_duration()),
+        };
+        GroupServers {
+            nodes: names.iter().map(server).collect(),
+            counter: Some(server(&"fence".into())),
+        }
+    })
 }

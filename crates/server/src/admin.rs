@@ -75,7 +75,7 @@ pub async fn serve(listener: TcpListener, acceptor: Arc<ConnectionAcceptor>, adm
 /// The state behind the admin endpoints: metrics, health checks and the status page.
 #[derive(Clone)]
 pub struct AdminService {
-    coordinator: Arc<NodeGroupRouter>,
+    router: Arc<NodeGroupRouter>,
     registry: Arc<Registry>,
     /// The access rules for `/metrics` and `/readyz?verbose`. `None` leaves both endpoints public.
     rules: Option<AccessRules>,
@@ -89,12 +89,12 @@ impl AdminService {
     /// Creates the admin endpoints. With `rules`, `/metrics` and `/readyz?verbose` require the
     /// `operate` permission.
     pub fn new(
-        coordinator: Arc<NodeGroupRouter>,
+        router: Arc<NodeGroupRouter>,
         registry: Arc<Registry>,
         rules: Option<AccessRules>,
         pages: Option<StatusPages>,
     ) -> Self {
-        Self { coordinator, registry, rules, peer_credentials: Arc::default(), pages }
+        Self { router, registry, rules, peer_credentials: Arc::default(), pages }
     }
 
     /// Builds the router for one connection, bound to that connection's credentials.
@@ -146,7 +146,7 @@ async fn metrics(
 ) -> Result<Response, AccessDeniedResponse> {
     admin.authorize(&headers)?;
 
-    admin.coordinator.observe();
+    admin.router.observe();
     if let Some(rules) = &admin.rules {
         rules.publish_identity_metrics(&admin.registry);
     }
@@ -163,7 +163,7 @@ async fn ready(
     RawQuery(query): RawQuery,
 ) -> Result<Response, AccessDeniedResponse> {
     let query = query.unwrap_or_default();
-    let (status, mut text) = match admin.coordinator.check_readiness(requested_check(&query)) {
+    let (status, mut text) = match admin.router.check_readiness(requested_check(&query)) {
         Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
         Err(reasons) => {
             (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", reasons.join("; ")))
@@ -172,7 +172,7 @@ async fn ready(
 
     if is_verbose(&query) {
         admin.authorize(&headers)?;
-        append_node_states(&mut text, &admin.coordinator);
+        append_node_states(&mut text, &admin.router);
     }
     Ok((status, text).into_response())
 }

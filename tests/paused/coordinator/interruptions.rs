@@ -65,7 +65,7 @@ async fn the_deadline_and_a_shutdown_end_every_pause_at_once() {
             let shutdown = async {
                 sleep(BRIEFLY).await;
                 if expected == AcquireError::Draining {
-                    world.coordinator.drain();
+                    world.router.drain();
                 }
             };
             let (outcome, ()) = tokio::join!(world.acquire(request), shutdown);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use redlockd_cluster::coordinator::NoQuorum;
 use redlockd_cluster::coordinator::inspect::listing::{ListedLock, LockListPage};
-use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::inspection::listing_progress::ListingPosition;
 use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::lease::NamePrefix;
@@ -195,11 +194,10 @@ async fn list_unordered(
     world: &TestCluster,
     between_pages: impl AsyncFn(usize),
 ) -> Result<BTreeSet<usize>, NoQuorum> {
-    let router = NodeGroupRouter::one(world.coordinator.clone());
     let mut position = ListingPosition::default();
     let mut all = BTreeSet::new();
     for number in 1..100 {
-        let (held, next) = router.list_unordered(&page(1), None, position).await?;
+        let (held, next) = world.router.list_unordered(&page(1), None, position).await?;
         all.extend(held.iter().map(|held| held.name.as_str().parse::<usize>().unwrap()));
         let Some(next) = next else { return Ok(all) };
         position = ListingPosition::parse(&next.to_string()).unwrap();

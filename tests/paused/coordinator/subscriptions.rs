@@ -13,8 +13,8 @@ pub(super) async fn listening_world() -> TestCluster {
 }
 
 pub(super) fn listening(world: TestCluster) -> TestCluster {
-    for node in 0..world.nodes.len() {
-        tokio::spawn(world.coordinator.clone().run_subscription(node));
+    for node in &world.nodes {
+        node.with(|state| state.accepts_subscribers = true);
     }
     world
 }

@@ -23,7 +23,7 @@ use crate::holds::{HOLD, TTL_MS};
 use crate::oracle::Assumptions;
 use crate::partial::{name, ttl};
 use crate::run::{RunResult, simulate};
-use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
+use crate::scripted::{ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::WorldConfig;
 use crate::world::proxy::{LockRequest, Proxy};
 
@@ -114,7 +114,7 @@ impl Run {
 
     fn start_repairs(&mut self) {
         for proxy in 0..PROXIES {
-            let router = self.stage.world.proxy(proxy).coordinator.clone();
+            let router = self.stage.world.proxy(proxy).router.clone();
             self.repairs.spawn(async move { router.run_hold_repairs(MAX_INDEX_SIZE).await });
         }
     }
@@ -172,7 +172,7 @@ impl Run {
 
     async fn change_time(&self, proxy: usize, id: &LockId, time: Duration) {
         self.stage.wait(20).await;
-        let router = self.stage.world.proxy(proxy).coordinator.clone();
+        let router = self.stage.world.proxy(proxy).router.clone();
         let outcome = router.change_hold(&id.name, time).await;
         self.stage.require("the change", matches!(outcome, Ok(HoldChange::Changed(_))));
     }
@@ -225,7 +225,7 @@ impl Run {
         stage.wait(REPAIR_MS).await;
 
         for (lock, allowed) in &self.holds {
-            let status = stage.world.proxy(0).coordinator.get(&name(lock)).await.ok();
+            let status = stage.world.proxy(0).router.get(&name(lock)).await.ok();
             let left = status.map(|status| status.held.map_or(Duration::ZERO, |held| held.left));
             stage.require(
                 &format!("{allowed:?} left of {lock}, and not {left:?}"),
@@ -286,7 +286,7 @@ impl Run {
 }
 
 fn size(nodes: usize) -> WorldConfig {
-    WorldConfig { nodes, proxies: PROXIES, max_ttl: ttl(TTL_MS), ..SIZE }
+    WorldConfig { proxies: PROXIES, max_ttl: ttl(TTL_MS), ..crate::holds::size(nodes, false) }
 }
 
 /// Executes the run for `seed`.

@@ -71,7 +71,7 @@ pub(super) async fn ask_for_wait(run: &Run) {
 }
 
 async fn choose_wait(run: &Run, proxy: usize) {
-    let groups = run.world.proxy(proxy).coordinator.clone();
+    let groups = run.world.proxy(proxy).router.clone();
     let remedy = groups.weakest().set_data_loss_policy(DataLossPolicy::Wait).await;
     run.require(remedy.is_ok(), "the unready proxy cannot change the policy");
 }

@@ -74,7 +74,7 @@ async fn reload_after_failover(stage: ScenarioDriver) {
 /// Cuts proxy 0 off from the majority at `sites`, so that a reload cannot lose it a quorum.
 async fn lose_quorum(stage: &ScenarioDriver, sites: &[usize]) {
     stage.delay_requests(0, sites, 60_000);
-    let has_no_quorum = || stage.world.proxy(0).coordinator.weakest().voting() < 2;
+    let has_no_quorum = || stage.world.proxy(0).router.weakest().voting() < 2;
     stage.eventually("the loss of the quorum", has_no_quorum).await;
 }
 

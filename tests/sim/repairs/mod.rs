@@ -74,13 +74,13 @@ impl ScenarioDriver {
 
     /// Runs `redlockd nodes on-data-loss` at proxy 0.
     async fn set_policy(&self, policy: DataLossPolicy) {
-        let groups = self.world.proxy(0).coordinator.clone();
+        let groups = self.world.proxy(0).router.clone();
         let result = groups.weakest().set_data_loss_policy(policy).await;
         self.require("the policy command", result.is_ok());
     }
 
     fn read_view<T>(&self, proxy: usize, read: impl FnOnce(&MembershipView) -> T) -> T {
-        self.world.proxy(proxy).coordinator.weakest().read_membership(read).unwrap()
+        self.world.proxy(proxy).router.weakest().read_membership(read)
     }
 
     fn identity_at(&self, site: usize) -> NodeIdentity {
@@ -94,7 +94,7 @@ impl ScenarioDriver {
     }
 
     fn all_vote(&self, proxy: usize) -> bool {
-        self.world.proxy(proxy).coordinator.weakest().voting() == self.world.size.nodes
+        self.world.proxy(proxy).router.weakest().voting() == self.world.size.nodes
     }
 
     /// Records a violation unless `condition` holds for `ms`.

@@ -73,7 +73,7 @@ async fn old_primaries(stage: ScenarioDriver, replaced: usize) {
 async fn replica_maintenance(stage: ScenarioDriver) {
     stage.world.attach_replicas().await;
     let mut job = Job::start(&stage.world, 0, "job").await;
-    let groups = stage.world.proxy(1).coordinator.clone();
+    let groups = stage.world.proxy(1).router.clone();
     let confirm = async || groups.weakest().confirm_old_server_stopped(0).await.ok();
     stage.require("nothing to confirm beside a replica", confirm().await == Some(false));
 
@@ -88,7 +88,7 @@ async fn replica_maintenance(stage: ScenarioDriver) {
 }
 
 async fn make_second_node_a_standby(stage: &ScenarioDriver) {
-    let groups = stage.world.proxy(0).coordinator.clone();
+    let groups = stage.world.proxy(0).router.clone();
     stage.require("a list of one", groups.weakest().set_nodes(&["n0".into()]).await.is_ok());
     stage.wait(PARTITION_MS).await;
 }
@@ -107,7 +107,7 @@ async fn failover_beside_standby(stage: ScenarioDriver) {
     world.stop_server(0);
     stage.wait(PARTITION_MS).await;
 
-    let groups = world.proxy(1).coordinator.clone();
+    let groups = world.proxy(1).router.clone();
     let confirmed = groups.weakest().confirm_old_server_stopped(0).await;
     stage.require("a confirmation", confirmed.ok() == Some(true));
     stage.require("a grant after the confirmation", compete(&stage, PARTITION_MS).await);

@@ -150,7 +150,7 @@ async fn require_no_grant(stage: &ScenarioDriver) {
 }
 
 async fn choose_policy(stage: &ScenarioDriver, policy: DataLossPolicy) {
-    let groups = stage.world.proxy(0).coordinator.clone();
+    let groups = stage.world.proxy(0).router.clone();
     let stored = groups.weakest().set_data_loss_policy(policy).await;
     stage.require("the command at the proxy without `resume`", stored.is_ok());
 }

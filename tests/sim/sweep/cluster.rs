@@ -38,7 +38,7 @@ pub struct Endpoint {
 
 impl Endpoint {
     pub fn all_nodes_vote(&self) -> bool {
-        let mut nodes = self.proxy.coordinator.iter().flat_map(|group| group.nodes());
+        let mut nodes = self.proxy.router.iter().flat_map(|group| group.nodes());
         nodes.all(|node| node.status.vote_status == Some(VoteStatus::Voting))
     }
 
@@ -111,7 +111,7 @@ impl Cluster {
         };
         self.wait_for("a node never votes", || {
             endpoint.all_nodes_vote()
-                && endpoint.proxy.coordinator.weakest().quorum().listed() == count
+                && endpoint.proxy.router.weakest().quorum().listed() == count
                 && endpoint.nodes.iter().all(has_list)
         })
         .await

@@ -117,7 +117,7 @@ async fn run(case: Case, cluster: &Cluster, report: &mut Report) -> Result<(), V
         Holder::acquire(first.proxy.clone(), exclusive(NAME, "the holder", ttl(MAX_TTL_MS))).await;
     let holder = holder.ok_or("the first lease is not granted")?;
 
-    let groups = &first.proxy.coordinator;
+    let groups = &first.proxy.router;
     let removed = [(Change::RemoveFirst, 0), (Change::RemoveLast, case.nodes - 1)];
     let listed = configured.iter().filter(|site| !removed.contains(&(case.change, *site)));
     let names: Vec<Arc<str>> = listed.map(|site| format!("n{site}").into()).collect();
@@ -157,7 +157,7 @@ async fn run(case: Case, cluster: &Cluster, report: &mut Report) -> Result<(), V
         }
         cluster.sleep_ms(200).await;
     }
-    let group = next.proxy.coordinator.weakest();
+    let group = next.proxy.router.weakest();
     let is_settled = || {
         let has_ended = group
             .stored_settings()

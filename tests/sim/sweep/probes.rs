@@ -97,9 +97,9 @@ impl Probes<'_> {
         let prefix = NamePrefix::new(self.case.kind.prefix()).unwrap();
         let page = LockPageQuery { prefix, after: None, size: 10, seen_by: None, owner: None };
 
-        let get = proxy.coordinator.get(&id.name).await.ok().map(|holding| holding.held.is_some());
+        let get = proxy.router.get(&id.name).await.ok().map(|holding| holding.held.is_some());
         let list = proxy
-            .coordinator
+            .router
             .list(&page)
             .await
             .ok()

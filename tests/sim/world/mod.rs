@@ -6,6 +6,7 @@
 pub mod client;
 pub mod clock;
 pub mod env;
+mod messages;
 pub mod net;
 pub mod operator;
 pub mod proxy;
@@ -28,6 +29,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use redis_host::RedisHost;
 use redlockd_cluster::coordinator::lock_id::LockId;
+use redlockd_cluster::groups::HoldRepair;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::membership::{
@@ -60,6 +62,8 @@ pub struct WorldConfig {
     pub second: SecondProxyConfig,
     /// Whether there is a second node group for prefix migrations.
     pub moves: bool,
+    /// Whether the proxies repair long holds, or the scenario starts the repair at a chosen time.
+    pub hold_repair: HoldRepair,
 }
 
 /// The name of the second node group.

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
-use redlockd_cluster::coordinator::lease::revoke::{RevokeMode, RevokeOutcome};
+use redlock_proto as proto;
+use redlock_proto::revoke_response::Outcome;
+use redlockd_cluster::coordinator::lease::revoke::RevokeMode;
 use redlockd_cluster::groups::prefix_migration::MigrationStartError;
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixMigrationError};
-use redlockd_engine::lease::LockName;
+use redlockd_engine::lease::identity::lease_id;
 
 use super::{EU, World};
 use crate::oracle::history::RunTime;
@@ -32,19 +34,28 @@ pub async fn revoke_randomly(world: Arc<World>, names: usize, until: RunTime) {
     }
 }
 
-/// Revokes a lease as the `Revoke` RPC does. Returns whether there was a lease to revoke.
+/// Calls `Revoke`. Returns whether there was a lease to revoke.
 pub async fn revoke(world: &Arc<World>, proxy: usize, name: &str, mode: RevokeMode) -> bool {
     let shared = &world.shared;
     let proxy = world.proxy(proxy);
     proxy.gate.wait_until_running(shared.time).await;
-    let revoked =
-        proxy.coordinator.revoke(&LockName::new(name).expect("a good name"), None, mode).await;
-    shared.note(format_args!("the operator revokes {name} at proxy {}: {revoked:?}", proxy.number));
-    let Ok(RevokeOutcome::Ending(taken) | RevokeOutcome::Deleted(taken)) = revoked else {
-        return false;
+    let request = proto::RevokeRequest {
+        name: name.to_owned(),
+        reason: "simulated".to_owned(),
+        now: mode == RevokeMode::Now,
+        ..Default::default()
     };
-    proxy.sessions.notify_revoked(&taken.value, "revoked");
-    shared.state().ending.insert(super::lease_of(taken.value.as_str()).to_owned());
+    let revoked = proxy.api.revoke(request, proxy.context()).await.map(|response| response.outcome);
+    shared.note(format_args!("the operator revokes {name} at proxy {}: {revoked:?}", proxy.number));
+    let lease = match revoked {
+        Ok(Some(Outcome::Ending(ending))) => ending.lease,
+        Ok(Some(Outcome::Deleted(deleted))) => deleted.lease,
+        _ => return false,
+    };
+
+    let state = &mut *shared.state();
+    let value = state.landed.keys().find(|value| lease_id(value.as_bytes()).to_string() == lease);
+    state.ending.insert(super::lease_of(value.expect("a node has stored the lease")).to_owned());
     true
 }
 
@@ -71,7 +82,7 @@ pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
 
             let begun = tokio::select! {
                 biased;
-                begun = proxy.coordinator.start_migration(prefix, to) => begun,
+                begun = proxy.router.start_migration(prefix, to) => begun,
                 () = shared.sleep(Duration::from_secs(2)) => continue,
             };
             shared.note(format_args!(
@@ -98,7 +109,7 @@ pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
                     .await;
                 let aborted = tokio::time::timeout(
                     Duration::from_secs(2),
-                    proxy.coordinator.start_migration(prefix, &source),
+                    proxy.router.start_migration(prefix, &source),
                 )
                 .await;
                 shared.note(format_args!("abort of the migration of {prefix}: {aborted:?}"));

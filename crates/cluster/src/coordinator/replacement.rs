@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::future::{BoxFuture, select};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::{Coordinator, FencingCounter};
@@ -31,9 +32,6 @@ impl Replacement {
 impl Coordinator {
     /// Sends this coordinator's waiters to `successor`.
     pub(crate) fn replace_with(&self, successor: &Arc<Self>) {
-        if self.shutdown_announced.load(std::sync::atomic::Ordering::Relaxed) {
-            successor.announce_shutdown();
-        }
         // The router replaces each coordinator only once.
         let _ = self.replacement.successor.set(successor.clone());
         self.replacement.ends_waits.cancel();
@@ -81,7 +79,13 @@ impl Coordinator {
     }
 
     /// Returns a future that completes when this coordinator's background tasks must end.
-    pub fn stopped(&self) -> WaitForCancellationFutureOwned {
+    pub(crate) fn stopped(&self) -> WaitForCancellationFutureOwned {
         self.replacement.stopped.clone().cancelled_owned()
+    }
+
+    /// Wraps `task`, so that it ends when this coordinator stops.
+    pub fn until_stopped(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        let stopped = Box::pin(self.stopped());
+        Box::pin(async move { drop(select(task, stopped).await) })
     }
 }

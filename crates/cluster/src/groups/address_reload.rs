@@ -11,6 +11,7 @@ use redlockd_engine::mutant;
 use redlockd_redis::node::time_and_random::Env;
 use redlockd_redis::task::spawn_boxed;
 
+use super::background::MAINTENANCE_INTERVAL;
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
 
@@ -21,9 +22,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_DELAY: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The interval between maintenance runs of a replaced coordinator.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A node group and the versions that have replaced it, as a linked list.
 ///
@@ -123,7 +121,7 @@ impl NodeGroup {
             }
 
             let Some(replid) = link.followed_replid().await else { return false };
-            if self.read_membership(|view| view.is_primary_of(node, &replid)) != Some(true) {
+            if !self.read_membership(|view| view.is_primary_of(node, &replid)) {
                 return false;
             }
         }
@@ -132,15 +130,11 @@ impl NodeGroup {
 
     /// Returns whether this group reaches a server of the cluster that `old` uses.
     fn continues(&self, old: &Self, is_retry: bool) -> bool {
-        let Some((membership, previous)) = self.membership().zip(old.membership()) else {
-            return true;
-        };
-
         let primaries = self.primaries();
         let known = old.primaries();
         // A fixed address has no primary, and its endpoint identifies the server.
         let was_discovered = known.iter().any(Option::is_some);
-        membership.continues(previous, is_retry, |node| {
+        self.membership().continues(old.membership(), is_retry, |node| {
             was_discovered && primaries[node].is_some() && !known.contains(&primaries[node])
         })
     }
@@ -174,7 +168,7 @@ impl NodeGroup {
 
         // A superseded server counts as quarantined, also while its successor is in use.
         if has_moved == Some(true)
-            && let Some(why) = self.read_membership(|view| view.blocked_message(node)).flatten()
+            && let Some(why) = self.read_membership(|view| view.blocked_message(node))
         {
             return Err(AddressChangeError::NodeFails(name, why));
         }
@@ -188,12 +182,8 @@ impl NodeGroup {
     /// Passes the waiters, and the right to write membership records, to `successor`.
     fn hand_over_to(&self, successor: &Self) {
         for (old, new) in self.workers.iter().zip(&successor.workers) {
-            if let Some(membership) = &old.membership {
-                membership.set_read_only(true);
-            }
-            if let Some(membership) = &new.membership {
-                membership.set_read_only(false);
-            }
+            old.membership.set_read_only(true);
+            new.membership.set_read_only(false);
             old.coordinator.replace_with(&new.coordinator);
         }
     }
@@ -227,9 +217,6 @@ impl NodeGroupRouter {
         let env = self.env().clone();
 
         next.attach_routing(&self.routing);
-        for coordinator in next.coordinators() {
-            coordinator.set_name(self.name().to_owned());
-        }
         if old.counter_address() != next.counter_address() {
             for coordinator in old.coordinators() {
                 coordinator.yield_counter();

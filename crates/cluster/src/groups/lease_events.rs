@@ -14,7 +14,7 @@ use crate::coordinator::lock_id::LockId;
 impl NodeGroupRouter {
     /// Returns the coordinator that has the history of `name`.
     fn recorder_for(&self, name: &LockName) -> &Coordinator {
-        self.coordinator_for(name).unwrap_or(self.default_coordinator())
+        self.reporter_for(name)
     }
 
     /// Passes a lease event to `observer` and records it in the history.

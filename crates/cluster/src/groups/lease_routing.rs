@@ -81,7 +81,7 @@ impl NodeGroupRouter {
     /// Generates the new lock ID for [`Self::adopt`], which takes over the lease `old`. A retry
     /// must use a higher `attempt`.
     pub fn adoption(&self, old: LockId, ttl: Ttl, attempt: u32) -> LeaseAdoption {
-        self.default_coordinator().adoption(old, ttl, attempt)
+        self.default_group().first().adoption(old, ttl, attempt)
     }
 
     /// Moves a lease to a new lock ID, after which the old ID has no effect.

@@ -194,10 +194,7 @@ impl NodeGroupRouter {
         self.migrate_holds_under(routes, own).await?;
 
         // The routing table also applies to the other applications on these nodes.
-        let listed = source.workers[0]
-            .membership
-            .iter()
-            .flat_map(|membership| membership.stored_key_prefixes());
+        let listed = source.membership().stored_key_prefixes().into_iter();
         let others = Vec::from_iter(listed.filter(|listed| !listed.is_empty() && **listed != *own));
         for key_prefix in others {
             match self.migrate_holds_under(routes, &key_prefix).await {

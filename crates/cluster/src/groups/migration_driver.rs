@@ -6,11 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join};
 use redlockd_engine::keyspace::routing_table::{
     MigrationPhase, MigrationTransition, PrefixPlacement, RoutingTable,
 };
-use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
 use redlockd_engine::operations::migration::{
     ABORT_TIMEOUT, CommitVoteCounters, CommitVoteReading, MigrationState, MigrationStep, next_step,
 };
@@ -58,20 +56,8 @@ impl NodeGroup {
 }
 
 impl NodeGroupRouter {
-    /// Advances prefix migrations, repairs long holds and deletes the metadata of released leases
-    /// in the background. Never returns.
-    ///
-    /// A long hold is a lock key that outlives its lease. The repair copies it to the nodes that
-    /// lack it.
-    pub fn run_migrations(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        // Boxing makes this crate compile the loops, which shortens the build of the last crate.
-        Box::pin(async move {
-            let cleanup = join(self.run_hold_repairs(MAX_INDEX_SIZE), self.run_metadata_cleanup());
-            join(self.drive_migrations(), cleanup).await;
-        })
-    }
-
-    async fn drive_migrations(&self) {
+    /// Advances prefix migrations. Never returns.
+    pub(super) async fn run_migrations(&self) {
         let mut timers = PhaseTimers::new(self.routes());
         let mut restores_table = false;
         loop {
@@ -268,8 +254,7 @@ impl NodeGroupRouter {
         if routes.phase(prefix) != Some(MigrationPhase::Copying) {
             return 0;
         }
-        let Some(source) = self.group_named(place.group()).ok().and_then(NodeGroup::membership)
-        else {
+        let Some(source) = self.group_named(place.group()).ok().map(NodeGroup::membership) else {
             return 0;
         };
 

@@ -4,6 +4,8 @@
 //! A group is a set of Redis nodes that form quorums together. A [`Coordinator`] runs the locking
 //! protocol on one group, and each group has one per worker thread.
 //!
+//! [`builder`] creates the router and its groups, and `background` runs their periodic jobs.
+//!
 //! `lock_routing` routes acquires and reads, `lease_routing` routes operations on granted leases,
 //! and `scatter_gather` and `watch` merge results from several groups. [`prefix_migration`],
 //! `migration_driver` and `dual_write` move a prefix to another group. `long_holds` maintains lock
@@ -26,9 +28,12 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::coordinator::client_activity::ClientActivity;
+use crate::coordinator::proxy_state::ProxyState;
 use crate::coordinator::{Coordinator, NoQuorum, Outage, OutageCause, ReadinessCheck};
 
 mod address_reload;
+mod background;
+pub mod builder;
 mod dual_write;
 pub mod hold_change;
 mod lease_events;
@@ -46,6 +51,7 @@ mod watch;
 
 pub use address_reload::AddressChangeError;
 use address_reload::GroupVersions;
+pub use background::HoldRepair;
 pub use node_group::{NodeGroup, WorkerConnections};
 pub use quarantine_end::QuarantineEndError;
 pub use watch::MultiGroupWatch;
@@ -55,6 +61,7 @@ const REROUTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// All node groups of a proxy, with the routing table that assigns lock names to them.
 pub struct NodeGroupRouter {
+    proxy: Arc<ProxyState>,
     /// All groups, with the default group first.
     all: Vec<GroupVersions>,
     routing: Arc<SharedRoutingTable>,
@@ -72,16 +79,17 @@ pub struct NodeGroupRouter {
 
 impl NodeGroupRouter {
     /// Creates the router. `all` must contain at least one group, with the default group first.
-    pub fn new(all: Vec<NodeGroup>, configured: RoutingTable) -> Arc<Self> {
+    fn new(proxy: Arc<ProxyState>, all: Vec<NodeGroup>, configured: RoutingTable) -> Arc<Self> {
         assert!(!all.is_empty(), "the default group is required");
         let routing = Arc::new(SharedRoutingTable::default());
         for group in &all {
             group.attach_routing(&routing);
         }
 
-        let table_observed = Mutex::new((0, all[0].first().now()));
+        let table_observed = Mutex::new((0, proxy.env.now()));
         let all = all.into_iter().map(GroupVersions::new).collect();
         Arc::new(Self {
+            proxy,
             all,
             routing,
             configured,
@@ -91,17 +99,6 @@ impl NodeGroupRouter {
         })
     }
 
-    /// Creates a router with a single default group that serves all names.
-    pub fn one(coordinator: Arc<Coordinator>) -> Arc<Self> {
-        Self::new(
-            vec![NodeGroup {
-                name: DEFAULT_GROUP.into(),
-                workers: vec![WorkerConnections { coordinator, membership: None }],
-            }],
-            RoutingTable::default(),
-        )
-    }
-
     /// Returns all groups, with the default group first.
     pub fn iter(&self) -> impl Iterator<Item = &NodeGroup> {
         self.all.iter().map(GroupVersions::current)
@@ -109,12 +106,6 @@ impl NodeGroupRouter {
 
     fn default_group(&self) -> &NodeGroup {
         self.all[0].current()
-    }
-
-    /// Returns one coordinator of the default group, for reading state that all coordinators have
-    /// in common.
-    fn default_coordinator(&self) -> &Arc<Coordinator> {
-        self.default_group().first()
     }
 
     fn coordinators(&self) -> impl Iterator<Item = &Arc<Coordinator>> {
@@ -144,6 +135,12 @@ impl NodeGroupRouter {
         Ok(self.group_for(name)?.shard_for(name))
     }
 
+    /// Returns the coordinator that records and reports the lock `name`. That is the first one if
+    /// this proxy lacks the lock's group.
+    fn reporter_for(&self, name: &LockName) -> &Arc<Coordinator> {
+        self.coordinator_for(name).unwrap_or_else(|_| self.default_group().first())
+    }
+
     fn group_named(&self, name: &str) -> Result<&NodeGroup, NoQuorum> {
         self.iter().find(|group| *group.name == *name).ok_or_else(|| unknown_group_error(name))
     }
@@ -165,49 +162,45 @@ impl NodeGroupRouter {
 
     /// Returns the tracker of recently active clients.
     pub fn client_activity(&self) -> &Arc<ClientActivity> {
-        self.default_coordinator().client_activity()
+        &self.proxy.client_activity
     }
 
     /// Returns the current monotonic time, for example to timestamp an incoming request.
     pub fn now(&self) -> Instant {
-        self.default_coordinator().now()
+        self.proxy.env.now()
     }
 
     /// Returns the source of time and randomness.
     pub fn env(&self) -> &Arc<dyn Env> {
-        self.default_coordinator().env()
+        &self.proxy.env
     }
 
     /// Returns the assumed upper bound on clock drift.
     pub fn drift(&self) -> DriftFactor {
-        self.default_coordinator().drift()
+        self.default_group().first().drift()
     }
 
     /// Sleeps until `deadline`, or forever if it is `None`.
     pub async fn deadline(&self, deadline: Option<Instant>) {
-        self.default_coordinator().deadline(deadline).await;
+        match deadline {
+            Some(deadline) => self.env().sleep_until(deadline).await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Returns the proxy's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
-        self.default_coordinator().metrics()
+        &self.proxy.metrics
     }
 
     /// Returns this proxy's random ID, which changes with each start.
     pub fn proxy_id(&self) -> &str {
-        self.default_coordinator().proxy_id()
+        &self.proxy.id
     }
 
     /// Returns this proxy's display name.
     pub fn name(&self) -> &str {
-        self.default_coordinator().name()
-    }
-
-    /// Sets this proxy's display name. Only the first call takes effect.
-    pub fn set_name(&self, name: &str) {
-        for coordinator in self.coordinators() {
-            coordinator.set_name(name.to_owned());
-        }
+        &self.proxy.name
     }
 
     /// Returns how many system suspends (such as a paused VM) the proxy has detected on its own
@@ -285,15 +278,6 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Runs periodic maintenance on every coordinator, such as evicting expired leases and dropping
-    /// idle subscriptions.
-    pub fn run_maintenance(&self) {
-        for coordinator in self.coordinators() {
-            coordinator.run_maintenance();
-        }
-        self.metrics().lease_ages().update(self.now(), self.env().wall_clock());
-    }
-
     /// Returns whether any thread has found, since the last call, that a node may have resumed
     /// without its locks.
     ///
@@ -301,10 +285,8 @@ impl NodeGroupRouter {
     pub fn take_resumption(&self) -> bool {
         let mut has_resumed = false;
         for shard in self.iter().flat_map(|group| &group.workers) {
-            if let Some(membership) = &shard.membership
-                && shard.coordinator.quorum().reached(shard.coordinator.voting())
-            {
-                has_resumed |= membership.take_resumption();
+            if shard.coordinator.quorum().reached(shard.coordinator.voting()) {
+                has_resumed |= shard.membership.take_resumption();
             }
         }
         has_resumed
@@ -312,31 +294,27 @@ impl NodeGroupRouter {
 
     /// Fails the readiness check ahead of a shutdown. Requests are still served.
     pub fn announce_shutdown(&self) {
-        for coordinator in self.coordinators() {
-            coordinator.announce_shutdown();
-        }
+        self.proxy.announce_shutdown();
     }
 
     /// Starts draining: new acquires and current waiters fail with `AcquireError::Draining`.
     pub fn drain(&self) {
-        for coordinator in self.coordinators() {
-            coordinator.drain();
-        }
+        self.proxy.draining.cancel();
     }
 
     /// Waits until the proxy starts draining.
     pub async fn draining(&self) {
-        self.default_coordinator().draining().await;
+        self.proxy.draining.cancelled().await;
     }
 
     /// Returns whether the proxy is draining.
     pub fn is_draining(&self) -> bool {
-        self.default_coordinator().is_draining()
+        self.proxy.draining.is_cancelled()
     }
 
     /// Returns an owned future that completes when the proxy starts draining.
     pub fn draining_owned(&self) -> WaitForCancellationFutureOwned {
-        self.default_coordinator().draining_owned()
+        self.proxy.draining.clone().cancelled_owned()
     }
 
     /// Waits until all attempts have finished and every reachable node has processed its queued

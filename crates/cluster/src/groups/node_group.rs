@@ -29,10 +29,8 @@ pub struct NodeGroup {
 pub struct WorkerConnections {
     /// The coordinator that runs the locking protocol over this worker thread's connections.
     pub coordinator: Arc<Coordinator>,
-    /// The state of the group's node membership.
-    ///
-    /// It also stores the routing table on the nodes, so prefixes cannot migrate if this is `None`.
-    pub membership: Option<Arc<SharedMembershipState>>,
+    /// The state of the group's node membership, which also stores the routing table on the nodes.
+    pub membership: Arc<SharedMembershipState>,
 }
 
 impl NodeGroup {
@@ -40,6 +38,11 @@ impl NodeGroup {
     /// name.
     pub(super) fn first(&self) -> &Arc<Coordinator> {
         &self.workers[0].coordinator
+    }
+
+    /// Returns the first worker thread's membership state.
+    pub(super) fn membership(&self) -> &SharedMembershipState {
+        &self.workers[0].membership
     }
 
     /// Returns the coordinator of the worker thread that handles the lock `name`.
@@ -60,9 +63,7 @@ impl NodeGroup {
     /// Makes this group follow the proxy's routing table.
     pub(super) fn attach_routing(&self, routing: &Arc<SharedRoutingTable>) {
         for WorkerConnections { coordinator, membership } in &self.workers {
-            if let Some(membership) = membership {
-                membership.attach_routing(routing);
-            }
+            membership.attach_routing(routing);
             coordinator.set_group(&self.name, routing);
         }
     }
@@ -74,10 +75,7 @@ impl NodeGroup {
 
     /// Returns the name of each node, in configuration order.
     pub fn node_names(&self) -> Vec<Arc<str>> {
-        match &self.workers[0].membership {
-            Some(membership) => membership.node_names(),
-            None => self.first().addresses().cloned().collect(),
-        }
+        self.membership().node_names()
     }
 
     /// Returns the quorum of the group's nodes.

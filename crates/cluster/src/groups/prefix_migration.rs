@@ -12,7 +12,6 @@ use redlockd_engine::keyspace::routing_table::{
     MigrationPhase, PrefixMigrationError, RoutingTable,
 };
 use redlockd_engine::operations::migration::CommitVoteCounters;
-use redlockd_redis::node::membership::SharedMembershipState;
 use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter, group_error};
@@ -239,26 +238,20 @@ impl NodeGroupRouter {
 }
 
 impl NodeGroup {
-    pub(super) fn membership(&self) -> Option<&SharedMembershipState> {
-        self.workers[0].membership.as_deref()
-    }
-
     /// Returns the number of nodes in this group that store `routes`.
     pub(super) fn nodes_with_table(&self, routes: &RoutingTable) -> usize {
-        self.membership().map_or(0, |membership| membership.count_with_routes(routes))
+        self.membership().count_with_routes(routes)
     }
 
     /// Returns the maximum duration of a lease that any proxy might have granted in this group.
     pub(super) fn longest_lease(&self) -> Duration {
-        self.membership().map(SharedMembershipState::longest_lease).unwrap_or_default()
+        self.membership().longest_lease()
     }
 
     /// Proposes `next` as the routing table that replaces `present`, and returns whether it was
     /// accepted. A single node arbitrates between competing proposals.
     async fn propose_table(&self, present: &RoutingTable, next: &Arc<RoutingTable>) -> bool {
-        let Some((node, change)) =
-            self.membership().and_then(|membership| membership.proposal(present, next))
-        else {
+        let Some((node, change)) = self.membership().proposal(present, next) else {
             return false;
         };
         self.first().change_record(node, change).await

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use redlockd_engine::membership::{MembershipView, QuarantineEnd, ResumptionBlocker};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_redis::node::membership::SharedMembershipState;
 
 use super::NodeGroup;
 
@@ -34,11 +33,10 @@ impl NodeGroup {
     ///
     /// Returns those nodes, which are none if the quorum has needed no resumption.
     pub async fn end_quarantine(&self) -> Result<Vec<NodeIndex>, QuarantineEndError> {
-        let Some(state) = &self.workers[0].membership else { return Ok(Vec::new()) };
         // An idle proxy may not have noticed a loss that has just happened.
         self.first().probe_records().await;
 
-        let plan = self.plan_quarantine_end(state).await?;
+        let plan = self.plan_quarantine_end().await?;
         let nodes: Vec<NodeIndex> = plan.nodes().collect();
         if nodes.is_empty() {
             return Ok(nodes);
@@ -47,7 +45,7 @@ impl NodeGroup {
         // Every thread must know the plan, because each reports the resumption to its sessions.
         let env = self.first().env();
         let deadline = env.now() + RESUMPTION_TIMEOUT;
-        for state in self.workers.iter().filter_map(|shard| shard.membership.as_ref()) {
+        for state in self.workers.iter().map(|shard| &shard.membership) {
             state.update(|view| view.end_quarantine(&plan, state.since_epoch(deadline)));
         }
 
@@ -60,10 +58,8 @@ impl NodeGroup {
         Ok(nodes)
     }
 
-    async fn plan_quarantine_end(
-        &self,
-        state: &SharedMembershipState,
-    ) -> Result<QuarantineEnd, QuarantineEndError> {
+    async fn plan_quarantine_end(&self) -> Result<QuarantineEnd, QuarantineEndError> {
+        let state = self.membership();
         let env = self.first().env();
         let deadline = env.now() + RECONNECT_TIMEOUT;
         loop {

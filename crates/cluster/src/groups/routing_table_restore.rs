@@ -14,10 +14,7 @@ impl NodeGroupRouter {
         let routes = self.routes();
         let mut is_allowed = routes.is_empty()
             && !self.configured.is_empty()
-            && self
-                .default_group()
-                .membership()
-                .is_some_and(|membership| membership.has_lost_everything());
+            && self.default_group().membership().has_lost_everything();
         if is_allowed {
             // A stored table takes precedence, so every node must respond without one.
             let mut others = self.iter().skip(1);
@@ -37,9 +34,7 @@ impl NodeGroupRouter {
 
         if is_allowed != was_allowed {
             for shard in &self.default_group().workers {
-                if let Some(membership) = &shard.membership {
-                    membership.on_other_groups(is_allowed);
-                }
+                shard.membership.on_other_groups(is_allowed);
             }
         }
         is_allowed

@@ -181,8 +181,7 @@ impl NodeGroupRouter {
     ) -> Vec<ListedLock> {
         let mut listed = Vec::new();
         for lock in locks {
-            let coordinator =
-                self.coordinator_for(&lock.name).unwrap_or(self.default_coordinator());
+            let coordinator = self.reporter_for(&lock.name);
             listed.extend(coordinator.to_listed_locks(std::iter::once(lock), started));
         }
         listed
@@ -224,10 +223,7 @@ impl NodeGroupRouter {
         name: &LockName,
         leases: &[(LeaseId, Duration)],
     ) -> Vec<Option<Duration>> {
-        self.coordinator_for(name)
-            .unwrap_or(self.default_coordinator())
-            .times_since_renewal(leases)
-            .await
+        self.reporter_for(name).times_since_renewal(leases).await
     }
 
     /// Returns each proxy's report of its waiting callers, for all groups of nodes. Omits reports
@@ -245,7 +241,7 @@ impl NodeGroupRouter {
     /// Returns each proxy's report of its waiting callers, for the group of nodes that serves the
     /// lock `name`.
     pub async fn waits_in_group_of(&self, name: &LockName) -> Arc<[WaitReport]> {
-        self.coordinator_for(name).unwrap_or(self.default_coordinator()).waits().await
+        self.reporter_for(name).waits().await
     }
 
     /// Returns the latest `limit` events for the lock name or prefix in `scope`, across all groups

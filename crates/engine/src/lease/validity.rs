@@ -70,7 +70,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    fn from_millis(ms: u64) -> Option<Self> {
+    /// Creates a validity of `ms` milliseconds. Returns `None` for zero.
+    pub fn from_millis(ms: u64) -> Option<Self> {
         if ms == 0 { None } else { Some(Self { ms }) }
     }
 

@@ -7,7 +7,7 @@ use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 
 use super::{Run, STEP_MS};
 use crate::oracle::Violation;
-use crate::sweep::case::{CaseOperation, Event, Kind, MigrationEnd, NodeSet};
+use crate::sweep::case::{CaseOperation, Event, MigrationEnd, NodeSet};
 use crate::sweep::cluster::Vacuous;
 
 /// The largest difference between the ends of equal copies. A repair tolerates one second.
@@ -17,22 +17,9 @@ const END_TOLERANCE: Duration = Duration::from_millis(1_500);
 const CONVERGENCE_STEPS: usize = 12;
 
 impl Run<'_> {
-    /// Starts the background repair at the current proxy, unless that is the proxy number `running`.
-    /// Returns its number. Proxies with two groups always run the repair.
-    pub(super) fn start_repairs(&self, running: Option<usize>) -> Option<usize> {
-        let proxy = &self.current.proxy;
-        if self.case.kind == Kind::RepairedHold
-            && !self.cluster.world.size.moves
-            && running != Some(proxy.number)
-        {
-            tokio::spawn(proxy.coordinator.clone().run_migrations());
-        }
-        Some(proxy.number)
-    }
-
     /// Moves the prefix back to the default group, as soon as the proxy allows that.
     pub(super) async fn migrate_back(&mut self) -> Result<(), Vacuous> {
-        let groups = self.current.proxy.coordinator.clone();
+        let groups = self.current.proxy.router.clone();
         let name = self.case.kind.holder_request(self.ttl).name;
         self.cluster
             .world

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::lease::revoke::{RevokeMode, RevokeOutcome};
+use redlockd_cluster::groups::HoldRepair;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::identity::lease_id;
@@ -57,6 +58,12 @@ pub fn execute(case: Case, verbose: bool) -> Report {
         latency: LATENCY,
         max_ttl,
         moves,
+        // A plain hold must be safe before any repair.
+        hold_repair: if case.kind == Kind::Hold && !moves {
+            HoldRepair::Manual
+        } else {
+            HoldRepair::Automatic
+        },
         ..SIZE
     };
 
@@ -126,10 +133,8 @@ impl<'a> Run<'a> {
         self.grant().await?;
         self.pass(Start::BeforeOperation).await?;
         self.operate().await?;
-        let repairer = self.start_repairs(None);
         self.pass(Start::AfterOperation).await?;
         self.complete_event().await?;
-        self.start_repairs(repairer);
         if self.case.kind == Kind::ReturningHold {
             self.migrate_back().await?;
         }
@@ -188,12 +193,8 @@ impl<'a> Run<'a> {
         match self.case.event {
             Event::List { change, start, .. } if start == point => self.change_list(change).await?,
             Event::Migration { start, .. } if start == point => {
-                let begun = self
-                    .current
-                    .proxy
-                    .coordinator
-                    .start_migration(self.case.kind.prefix(), EU)
-                    .await;
+                let begun =
+                    self.current.proxy.router.start_migration(self.case.kind.prefix(), EU).await;
                 require(begun.is_ok(), "the migration does not start")?;
                 // A lease granted or renewed after this pause outlasts the migration.
                 self.cluster.sleep_ms(2 * STEP_MS).await;
@@ -213,7 +214,7 @@ impl<'a> Run<'a> {
             ListChange::Remove(node) => old.iter().filter(|site| *site != node).collect(),
         };
         self.previous = Some(std::mem::replace(&mut self.current, self.cluster.start_proxy(nodes)));
-        let group = self.current.proxy.coordinator.weakest();
+        let group = self.current.proxy.router.weakest();
         let names: Vec<Arc<str>> = nodes.iter().map(|site| format!("n{site}").into()).collect();
         self.cluster
             .wait_for("the new proxy cannot change the list", || group.plan_nodes(&names).is_ok())
@@ -307,7 +308,7 @@ impl<'a> Run<'a> {
 
         let before: Vec<_> = (0..nodes).map(|site| self.cluster.locks(site)).collect();
         let proxy = &self.origin.proxy;
-        let groups = &self.origin.proxy.coordinator;
+        let groups = &self.origin.proxy.router;
         proxy.shared.note(format_args!("sweep: {operation:?}"));
 
         match operation {
@@ -431,7 +432,7 @@ impl<'a> Run<'a> {
         };
         self.cluster
             .wait_for("the migration does not end", || {
-                self.current.proxy.coordinator.group_of(&name) == group
+                self.current.proxy.router.group_of(&name) == group
             })
             .await
     }

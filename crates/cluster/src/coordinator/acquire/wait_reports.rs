@@ -4,8 +4,8 @@
 //! A proxy stores a wait report on the nodes while it has long-waiting callers. It reads the other
 //! proxies' reports on request, or when one of its callers might be deadlocked.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::FutureExt;
@@ -47,7 +47,6 @@ const REPORT_CACHE_TTL: Duration = Duration::from_millis(200);
 /// Includes a cache of the reports that all proxies have published.
 #[derive(Default)]
 pub(in crate::coordinator) struct WaitReportState {
-    name: OnceLock<String>,
     published_at: Mutex<Option<Instant>>,
     cached: tokio::sync::Mutex<Option<(Instant, Arc<[WaitReport]>)>>,
     /// Whether a deadlock detection task is running.
@@ -87,19 +86,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns this proxy's random ID, which changes with each start.
-    pub fn proxy_id(&self) -> &str {
-        self.channels.proxy_id()
-    }
-
-    /// Returns this proxy's display name: its host and port if set, or otherwise its random ID.
+    /// Returns this proxy's display name.
     pub fn name(&self) -> &str {
-        self.waits.name.get().map_or(self.proxy_id(), String::as_str)
-    }
-
-    /// Sets this proxy's display name. Only the first call takes effect.
-    pub fn set_name(&self, name: String) {
-        let _ = self.waits.name.set(name);
+        &self.proxy.name
     }
 
     /// Returns the key and the length of every wait queue at this coordinator.

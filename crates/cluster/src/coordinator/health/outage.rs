@@ -1,6 +1,5 @@
 //! Determines what keeps a group from granting locks.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redlock_types::text::format_duration;
@@ -82,7 +81,7 @@ impl Coordinator {
             }
         }
 
-        if self.shutdown_announced.load(Ordering::Relaxed) || self.draining.is_cancelled() {
+        if self.proxy.is_shutting_down() {
             outages.push(self.outage(OutageCause::ShuttingDown, "shutting down".to_owned()));
         }
         outages
