@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding};
 use redlockd_engine::recovery::foreign_value::is_foreign;
 use redlockd_engine::voting::reply::Reply;
 use redlockd_redis::node::{Connection, Key, Operation};
@@ -46,22 +45,5 @@ async fn scan(connection: &dyn Connection, config: &ProxyConfig, found: &mut BTr
             return;
         }
         from = next;
-    }
-}
-
-/// Returns the warning about `count` foreign keys. It omits their names, which can be secrets.
-pub(super) fn finding(node: &Arc<str>, count: usize, config: &ProxyConfig) -> PreflightFinding {
-    let prefix = &config.nodes.key_prefix;
-    PreflightFinding {
-        name: "foreign-keys",
-        severity: FindingSeverity::Warning,
-        node: node.clone(),
-        value: format!(
-            "other programs own at least {count} of the keys under the prefix {prefix:?}"
-        ),
-        advice: "Such a key blocks the lock of that name, and listings show its name once it \
-                 expires within limits.max_ttl. Before the first use, give redlockd a database of \
-                 its own, or a nodes.key_prefix with which no other key starts"
-            .to_owned(),
     }
 }

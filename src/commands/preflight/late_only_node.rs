@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter};
-use redlockd_engine::membership::preflight::UNFENCED_PRIMARY;
+use redlockd_engine::membership::preflight::{self, Check};
 use redlockd_redis::node::link::operation_queue::Reachability;
 
-use super::group::{GroupReport, ServerDetails};
-use super::refuse_unsafe;
+use super::facts::{InspectedGroup, ServerDetails};
+use super::refusal::refuse_unsafe;
 use crate::config::ProxyConfig;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,12 +44,15 @@ async fn check_group(
     };
 
     // The proxy reports unusable TLS files itself.
-    let Ok(mut report) = GroupReport::inspect(config, &mut ServerDetails::default()).await else {
+    let Ok(group) = InspectedGroup::inspect(config, &mut ServerDetails::default()).await else {
         return Ok(());
     };
+    let findings = preflight::findings(&group.facts, &[&group.facts]);
+
     // A reload may have replaced the server of `config`.
-    report.findings.retain(|finding| finding.name == UNFENCED_PRIMARY && finding.node == address);
-    refuse_unsafe(config, &report.findings, false)
+    let unfenced =
+        findings.iter().filter(|it| it.check == Check::UnfencedPrimary && it.node == address);
+    refuse_unsafe(unfenced, false)
 }
 
 fn reachable_node(group: &NodeGroup) -> Option<Arc<str>> {

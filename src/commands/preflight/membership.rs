@@ -3,34 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlock_types::text::shell_quote;
+use redlockd_api::stored_settings::{differences, policy_difference};
 use redlockd_engine::membership::preflight::{
-    FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
+    MembershipStatus, NodeFacts, ServerFacts, StoredFacts,
 };
 use redlockd_engine::membership::{MembershipView, VoteStatus};
 use redlockd_engine::nodes::clock_step::ClockSample;
 use redlockd_engine::nodes::node_identity::IdentityError;
 
-use super::STARTING_OVER;
 use super::inspection::ObservedServerState;
 use crate::config::ProxyConfig;
 
 /// The time at which the replies are evaluated. The wait for unreachable nodes is over by then.
 const NOW: Duration = Duration::from_secs(60);
 
-/// The problem of servers that are one cluster under other names.
-const OTHER_NAMES: &str =
-    "the nodes were set up under other addresses or names than this proxy has";
-
 /// The membership of one group, according to the inspected servers.
 pub(super) struct StoredMembership {
     pub view: MembershipView,
     /// The status of each configured node.
-    pub markers: Vec<MembershipStatus>,
+    markers: Vec<MembershipStatus>,
     /// For each configured node, the reason why its server is the wrong one.
     refusals: Vec<Option<IdentityError>>,
-    /// The advice to set `nodes.names`, if the servers are one cluster under other names.
-    names_advice: Option<String>,
+    /// The names that the servers store, if they are one cluster under other names.
+    other_names: Option<Vec<Arc<str>>>,
 }
 
 impl StoredMembership {
@@ -81,9 +76,8 @@ impl StoredMembership {
             markers.push(status);
         }
 
-        let names = stored_names(&config.nodes.names, &refusals, observed);
-        let names_advice = names.map(|names| names_advice(&names, &config.group));
-        Self { view, markers, refusals, names_advice }
+        let other_names = stored_names(&config.nodes.names, &refusals, observed);
+        Self { view, markers, refusals, other_names }
     }
 
     /// Returns how long all nodes need to vote without a bootstrap, if every one of them is new.
@@ -96,49 +90,48 @@ impl StoredMembership {
         })
     }
 
-    /// Corrects the advice for wrong servers, and adds a finding for each blocked server.
-    pub(super) fn adapt_findings(
+    /// Returns the facts about the configured node with this index and address.
+    pub(super) fn node_facts(
         &self,
-        findings: &mut Vec<PreflightFinding>,
-        servers: &[ServerProbe],
-    ) {
-        for (node, (refusal, ServerProbe { address, .. })) in
-            self.refusals.iter().zip(servers).enumerate()
-        {
-            let foreign =
-                findings.iter_mut().find(|it| it.name == "foreign" && it.node == *address);
-            if let Some(finding) = foreign {
-                self.adapt_foreign(finding, refusal.is_some());
-            }
-
-            if let Some(value) = self.view.blocked_message(node) {
-                findings.retain(|it| {
-                    it.name != "no-marker" && (it.name != "quarantined" || it.node != *address)
-                });
-                findings.push(PreflightFinding {
-                    name: "server-in-use",
-                    severity: FindingSeverity::Warning,
-                    node: address.clone(),
-                    value,
-                    advice: "Until then, this server does not vote".to_owned(),
-                });
-            }
+        node: usize,
+        address: &Arc<str>,
+        config: &ProxyConfig,
+    ) -> NodeFacts {
+        NodeFacts {
+            name: config.nodes.names[node].clone(),
+            membership: self.markers[node].clone(),
+            is_unlisted: self.view.stored_settings().is_some_and(|it| !it.nodes.contains(address)),
+            is_wrong_server: self.refusals[node].is_some(),
+            blocked: self.view.blocked_message(node),
+            anonymous: self.view.anonymous_server_conflict(node),
         }
     }
 
-    fn adapt_foreign(&self, finding: &mut PreflightFinding, is_wrong_server: bool) {
-        if let Some(advice) = &self.names_advice {
-            OTHER_NAMES.clone_into(&mut finding.value);
-            finding.advice.clone_from(advice);
-            return;
-        }
+    /// Returns the facts about the whole group, whose counter server is `counter`.
+    pub(super) fn stored_facts(
+        &self,
+        counter: Option<&ServerFacts>,
+        config: &ProxyConfig,
+    ) -> StoredFacts {
+        let view = &self.view;
+        let settings = view.stored_settings();
+        let differences = settings.iter().flat_map(|settings| {
+            let policy = policy_difference(view, &config.group);
+            differences(settings, &config.group).into_iter().chain(policy)
+        });
 
-        if is_wrong_server {
-            finding.advice = "Until then, the proxy does not use this server".to_owned();
-            // A mere warning means that a quorum works with this configuration.
-            if finding.severity == FindingSeverity::Unsafe {
-                finding.advice = format!("{}. {STARTING_OVER}", finding.advice);
-            }
+        StoredFacts {
+            listed_nodes: view.quorum().listed(),
+            policy: view.data_loss_policy(),
+            has_policy_conflict: view.has_policy_conflict(),
+            shows_earlier_use: view.shows_earlier_use(),
+            key_prefixes: view.stored_key_prefixes(),
+            other_names: self.other_names.clone(),
+            counter_conflict: counter
+                .and_then(|it| view.counter_conflict(&it.address, &it.properties()?.run_id)),
+            differences: differences.collect(),
+            has_other_unpinned_list: settings
+                .is_some_and(|it| it.nodes_differ() && it.pinned_nodes.is_none()),
         }
     }
 }
@@ -174,20 +167,6 @@ fn stored_names(
         _ => return None,
     }
     Some(names)
-}
-
-fn names_advice(names: &[Arc<str>], group: &str) -> String {
-    let setting = format!("set `names = {names:?}` next to nodes.urls");
-    // Flags configure only the default group.
-    let remedy = if group.is_empty() {
-        format!("pass `--nodes-names {}`, or {setting}", shell_quote(&names.join(",")))
-    } else {
-        format!("{setting} of the group {group}")
-    };
-    format!(
-        "If they are the cluster's own servers, {remedy}. If they are copies, run `redlockd \
-         reassign --new-cluster --config FILE`"
-    )
 }
 
 fn marker(

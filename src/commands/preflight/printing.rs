@@ -4,21 +4,21 @@ use redlock_types::shared_reasons;
 use redlock_types::text::{format_clock_offset, format_latency};
 use redlockd_cli::text_width::pad;
 use redlockd_engine::membership::preflight::{
-    self, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties,
+    self, Finding, MembershipStatus, ServerFacts, ServerProperties,
 };
 use serde_json::{Value, json};
 
-use super::group::ServerDetails;
+use super::facts::ServerDetails;
 
 /// The parts of a report that `redlockd check` prints.
 pub(super) struct ReportPrinter<'a> {
     /// The first lines, which state whether locks can be granted. JSON omits them.
     pub verdicts: &'a [String],
-    pub servers: &'a [ServerProbe],
+    pub servers: &'a [ServerFacts],
     pub details: &'a ServerDetails,
     /// The lines between the servers and the findings. JSON omits them.
     pub notes: &'a [String],
-    pub findings: &'a [PreflightFinding],
+    pub findings: &'a [Finding],
     /// Whether the configuration accepts every finding.
     pub has_passed: bool,
     pub needs_bootstrap: bool,
@@ -31,10 +31,10 @@ impl ReportPrinter<'_> {
         servers.chain(self.findings.iter().map(finding_json))
     }
 
-    fn server_json(&self, probe: &ServerProbe) -> Value {
+    fn server_json(&self, probe: &ServerFacts) -> Value {
         let mut object = match &probe.server {
-            Err(why) => {
-                json!({ "node": *probe.address, "role": role(probe), "unreachable": **why })
+            Err(failure) => {
+                json!({ "node": *probe.address, "role": role(probe), "unreachable": *failure.message })
             }
             Ok(server) => json!({
                 "node": *probe.address,
@@ -46,7 +46,7 @@ impl ReportPrinter<'_> {
                 "eviction": server.eviction.as_deref(),
                 "appendonly": server.append_only.as_deref(),
                 "appendfsync": server.fsync.as_deref(),
-                "marker": self.marker(probe, server),
+                "marker": self.marker(probe),
                 "key_prefixes": self.key_prefixes(probe),
             }),
         };
@@ -62,20 +62,20 @@ impl ReportPrinter<'_> {
         object
     }
 
-    fn key_prefixes(&self, probe: &ServerProbe) -> Vec<&str> {
+    fn key_prefixes(&self, probe: &ServerFacts) -> Vec<&str> {
         match self.details.prefixes.get(&probe.address) {
             Some(prefixes) if probe.votes => prefixes.iter().map(|prefix| &**prefix).collect(),
             _ => Vec::new(),
         }
     }
 
-    fn marker(&self, probe: &ServerProbe, server: &ServerProperties) -> &'static str {
+    fn marker(&self, probe: &ServerFacts) -> &'static str {
         if !probe.votes {
             ""
         } else if self.details.standby.contains(&probe.address) {
             "standby"
         } else {
-            marker_text(&server.membership)
+            marker_text(&probe.node.membership)
         }
     }
 
@@ -83,7 +83,7 @@ impl ReportPrinter<'_> {
     pub(super) fn text(&self) -> String {
         let mut lines = self.verdicts.to_vec();
         lines.extend(self.table());
-        for ServerProbe { address, .. } in self.servers {
+        for ServerFacts { address, .. } in self.servers {
             if let Some(placement) = self.details.placements.get(address) {
                 lines.push(format!("{address} is on the primary {}", placement.primary));
             }
@@ -114,7 +114,7 @@ impl ReportPrinter<'_> {
         lines
     }
 
-    fn status_columns(&self, probe: &ServerProbe) -> String {
+    fn status_columns(&self, probe: &ServerFacts) -> String {
         let server = match &probe.server {
             Ok(server) => server,
             Err(_) if self.details.placements.contains_key(&probe.address) => {
@@ -123,10 +123,10 @@ impl ReportPrinter<'_> {
             Err(_) => return "unreachable: see below".to_owned(),
         };
 
-        let marker = match server.membership {
+        let marker = match probe.node.membership {
             // JSON keeps `foreign`. Text uses the state name of `redlockd nodes`.
             MembershipStatus::Foreign(_) if probe.votes => "unfit",
-            _ => self.marker(probe, server),
+            _ => self.marker(probe),
         };
         format!(
             "{:<14} {:>10} {:>11} {:<12} {:<12} {marker}",
@@ -159,20 +159,19 @@ impl ReportPrinter<'_> {
 }
 
 /// Returns one line for each distinct finding, which lists all servers that have it.
-pub(super) fn finding_lines<'a>(
-    findings: impl IntoIterator<Item = &'a PreflightFinding>,
-) -> Vec<String> {
+pub(super) fn finding_lines<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<String> {
     let findings = Vec::from_iter(findings);
-    let keys = findings.iter().map(|it| (it.name, it.severity, &it.value, &it.advice));
+    let keys =
+        findings.iter().map(|it| (it.check.name(), it.rating.severity(), &it.value, &it.advice));
 
     let lines = shared_reasons::positions_by_key(keys).into_iter().map(|positions| {
         let nodes = shared_reasons::list_once(positions.iter().map(|at| &*findings[*at].node));
-        PreflightFinding { node: nodes.into(), ..findings[positions[0]].clone() }.to_string()
+        Finding { node: nodes.into(), ..findings[positions[0]].clone() }.to_string()
     });
     lines.collect()
 }
 
-fn role(probe: &ServerProbe) -> &'static str {
+fn role(probe: &ServerFacts) -> &'static str {
     if probe.votes { "lock" } else { "fence" }
 }
 
@@ -194,10 +193,10 @@ fn marker_text(marker: &MembershipStatus) -> &'static str {
     }
 }
 
-fn finding_json(finding: &PreflightFinding) -> Value {
+fn finding_json(finding: &Finding) -> Value {
     json!({
-        "finding": finding.name,
-        "severity": finding.severity.as_str(),
+        "finding": finding.check.name(),
+        "severity": finding.rating.severity().as_str(),
         "node": *finding.node,
         "value": finding.value,
         "advice": finding.advice,

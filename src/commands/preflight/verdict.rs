@@ -1,30 +1,25 @@
 //! Concludes from the findings of a node group whether a proxy can grant locks on it.
 
 use redlockd_engine::membership::MembershipView;
-use redlockd_engine::membership::preflight::{MembershipStatus, PreflightFinding, ServerProbe};
-
-use super::replicas::LOST_REPLICA;
+use redlockd_engine::membership::preflight::{Check, Finding, Rating, ServerFacts};
 
 /// The verdict on all node groups if a finding prevents the start of a proxy.
 pub(super) const NO_START: &str =
     "No locks can be granted: a proxy refuses to start with this configuration.";
 
 /// The findings that keep a reachable server from serving, each with its effect.
-const OBSTACLES: [(&str, &str); 5] = [
-    ("writes", "rejects writes"),
-    ("counter-in-use", "is not the one that other proxies use"),
-    ("foreign", "is unfit"),
-    ("anonymous", "is unfit"),
-    ("server-in-use", "is not the one that other proxies use"),
+const OBSTACLES: [(Check, &str); 5] = [
+    (Check::Writes, "rejects writes"),
+    (Check::CounterInUse, "is not the one that other proxies use"),
+    (Check::Foreign, "is unfit"),
+    (Check::Anonymous, "is unfit"),
+    (Check::ServerInUse, "is not the one that other proxies use"),
 ];
 
 /// Returns the sentences that state whether a proxy that has started can grant locks, or why not.
-///
-/// `enforced` has the findings whose nodes only keep the existing leases.
 pub(super) fn describe(
-    servers: &[ServerProbe],
-    findings: &[PreflightFinding],
-    enforced: &[PreflightFinding],
+    servers: &[ServerFacts],
+    findings: &[Finding],
     members: &MembershipView,
 ) -> String {
     if members.has_policy_conflict() {
@@ -43,13 +38,13 @@ pub(super) fn describe(
         );
     }
 
-    if usable.iter().all(|node| has_finding(findings, node, LOST_REPLICA)) {
+    if usable.iter().all(|node| has_finding(findings, node, Check::LostReplica)) {
         return "No locks can be granted: every usable node has lost its replica.".to_owned();
     }
 
-    let has_quorum = quorum.reached(usable.iter().filter(|node| is_member(node)).count());
+    let has_quorum = quorum.reached(usable.iter().filter(|node| node.is_member()).count());
     let leases = if has_quorum { " Held leases can still be renewed." } else { "" };
-    let safe = usable.iter().filter(|node| enforced.iter().all(|it| it.node != node.address));
+    let safe = usable.iter().filter(|node| !only_keeps_leases(findings, node));
     if !quorum.reached(safe.count()) {
         return format!("No locks can be granted: too few nodes are safe.{leases}");
     }
@@ -71,23 +66,24 @@ pub(super) fn describe(
 }
 
 /// Returns the reason why a server cannot serve, such as `is unreachable`.
-fn obstacle(findings: &[PreflightFinding], probe: &ServerProbe) -> Option<&'static str> {
+fn obstacle(findings: &[Finding], probe: &ServerFacts) -> Option<&'static str> {
     if probe.server.is_err() {
         return Some("is unreachable");
     }
 
-    let found = OBSTACLES.into_iter().find(|(name, _)| has_finding(findings, probe, name));
+    let found = OBSTACLES.into_iter().find(|(check, _)| has_finding(findings, probe, *check));
     found.map(|(_, effect)| effect)
 }
 
-fn has_finding(findings: &[PreflightFinding], probe: &ServerProbe, name: &str) -> bool {
-    findings.iter().any(|it| it.name == name && it.node == probe.address)
+fn has_finding(findings: &[Finding], probe: &ServerFacts, check: Check) -> bool {
+    findings.iter().any(|it| it.check == check && it.node == probe.address)
 }
 
-fn is_member(probe: &ServerProbe) -> bool {
-    probe.server.as_ref().is_ok_and(|server| server.membership == MembershipStatus::Member)
+/// Returns whether a proxy would use the node for its existing leases, but for no new one.
+fn only_keeps_leases(findings: &[Finding], node: &ServerFacts) -> bool {
+    findings.iter().any(|it| it.rating == Rating::Enforced && it.node == node.address)
 }
 
-fn refuses_commands(probe: &ServerProbe) -> bool {
+fn refuses_commands(probe: &ServerFacts) -> bool {
     probe.server.as_ref().is_ok_and(|server| !server.refused.is_empty())
 }
