@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redlockd::proto::renew_response::Outcome as Renewal;
 use redlockd::proto::{AcquireRequest, ReleaseOutcome};
+use redlockd_engine::nodes::membership_record::MembershipRecord;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -184,12 +185,43 @@ async fn open(path: &Path) {
     assert_eq!(restored.incarnations(), incarnations);
 }
 
-#[tokio::test]
-async fn the_proxy_opens_the_data_of_every_release() {
+fn dumps() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility/stored");
     let dumps = Vec::from_iter(fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()));
     assert!(!dumps.is_empty());
-    for dump in dumps {
+    dumps
+}
+
+#[tokio::test]
+async fn the_proxy_opens_the_data_of_every_release() {
+    for dump in dumps() {
         open(&dump).await;
+    }
+}
+
+/// Returns the membership records of a dump, with its placeholders as single words.
+fn membership_records(path: &Path) -> Vec<String> {
+    let dump = fs::read_to_string(path).unwrap();
+    let dump = dump.replace("<run_id ", "<run_id_").replace("<master_replid ", "<master_replid_");
+
+    let lines = dump.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let records = lines.filter(|line| line["key"] == "redlockd:member");
+    records.map(|line| text(&line["words"][0]).to_owned()).collect()
+}
+
+#[test]
+fn the_membership_records_of_every_release_round_trip() {
+    for dump in dumps() {
+        let records = membership_records(&dump);
+        assert_eq!(records.len(), 3, "{}", dump.display());
+
+        for stored in records {
+            // A write sets the current tag, and adds the incarnation IDs that 0.1.0 lacks.
+            let mut expected = stored.replace("redlockd/1 ", "redlockd/2 ");
+            if !stored.contains(" id=") {
+                expected = expected.replace(" nodes=", " id=0 seats=0,0,0 nodes=");
+            }
+            assert_eq!(MembershipRecord::parse(&stored).unwrap().to_string(), expected);
+        }
     }
 }

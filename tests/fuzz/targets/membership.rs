@@ -60,6 +60,10 @@ fn seeds() -> Vec<String> {
         format!("{current}{}", record("listed_ms=0 nodes=a,b,c")),
         record("listed_ms=1 nodes=a,b,c,d") + "\nwait 30000\n",
         record("listed_ms=1700000000000 before=a,b,c nodes=a,b") + "wait 30000\n",
+        record(
+            "listed_ms=1 before=a,b pinned_ttl_ms=1:5000 pinned_nodes=1:a,b,c uncommitted=1 \
+             prefixes=lock:@1700000000 nodes=a,b,c",
+        ) + "wait 30000\n",
         record("joining=m because=clock since_ms=5 seen_ms=6 ahead_ms=7 listed_ms=0 nodes=a,b,c"),
         record(
             "joining=m because=missing since_ms=5 listed_ms=0 routes=2;eu/>default!eu nodes=a,b,c",

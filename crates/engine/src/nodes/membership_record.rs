@@ -8,6 +8,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::key_prefixes::KeyPrefixes;
+use super::operator_overrides::{OperatorOverrides, VersionedSetting};
 use crate::keyspace::routing_table::RoutingTable;
 use crate::lease::is_hex;
 
@@ -145,6 +147,13 @@ pub struct MembershipRecord {
     pub group: Arc<str>,
     /// The routing table, which maps lock-name prefixes to groups.
     pub routes: Arc<RoutingTable>,
+    /// The settings that an operator has set by command.
+    pub pins: OperatorOverrides,
+    /// Whether the record was written before enough nodes had stored a change from an even-sized
+    /// node list to `nodes`.
+    pub is_uncommitted: bool,
+    /// The key prefixes for which the node votes. Empty if it votes for all of them.
+    pub prefixes: KeyPrefixes,
     /// The addresses of the cluster's configured nodes.
     pub nodes: Vec<Arc<str>>,
 }
@@ -226,14 +235,6 @@ const FORMAT_TAG: &str = "redlockd/2";
 /// earlier versions.
 const KNOWN_TAGS: [&str; 3] = ["redlockd/1", FORMAT_TAG, "redlockd/3"];
 
-/// Returns the text of a membership record without its format tag.
-///
-/// Version 0.1.9 rewrites the record of a non-voting node only to set its own tag. A proxy that
-/// counted this as a change would restore the tag, and the two would never stop.
-pub(crate) fn without_tag(record: &str) -> &str {
-    record.split_once(' ').map_or(record, |(_, fields)| fields)
-}
-
 fn list<T: ToString>(entries: &[T]) -> String {
     entries.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
@@ -276,6 +277,18 @@ impl fmt::Display for MembershipRecord {
         if !self.routes.is_empty() {
             write!(f, " routes={}", self.routes)?;
         }
+        if let Some(pin) = &self.pins.max_ttl_ms {
+            write!(f, " pinned_ttl_ms={pin}")?;
+        }
+        if let Some(pin) = &self.pins.nodes {
+            write!(f, " pinned_nodes={pin}")?;
+        }
+        if self.is_uncommitted {
+            f.write_str(" uncommitted=1")?;
+        }
+        if !self.prefixes.is_empty() {
+            write!(f, " prefixes={}", self.prefixes)?;
+        }
 
         // The node list comes last, because it is the only field that may contain spaces.
         write!(f, " nodes={}", self.nodes.join(","))
@@ -284,6 +297,8 @@ impl fmt::Display for MembershipRecord {
 
 impl MembershipRecord {
     /// Parses a membership record as stored on a node. Returns `None` if the text is malformed.
+    ///
+    /// Ignores unknown fields, and a malformed pin, key prefix or `uncommitted` field.
     pub fn parse(text: &str) -> Option<Self> {
         let (fields, nodes) = text.split_once(" nodes=")?;
         let (tag, fields) = fields.split_once(' ')?;
@@ -317,6 +332,10 @@ impl MembershipRecord {
             Some(routes) => RoutingTable::parse(routes)?,
             None => RoutingTable::default(),
         };
+        let pins = OperatorOverrides {
+            nodes: fields.get("pinned_nodes").and_then(VersionedSetting::parse_nodes),
+            max_ttl_ms: fields.get("pinned_ttl_ms").and_then(VersionedSetting::parse_ttl_ms),
+        };
 
         Some(Self {
             run_id: fields.get("run_id")?.into(),
@@ -330,8 +349,17 @@ impl MembershipRecord {
             previous_nodes,
             group: fields.get("group").unwrap_or_default().into(),
             routes: routes.into(),
+            pins,
+            is_uncommitted: fields.get("uncommitted") == Some("1"),
+            prefixes: Self::parse_prefixes(text),
             nodes,
         })
+    }
+
+    /// Parses only the key prefixes of a stored record, even if the rest of it is unreadable.
+    pub(crate) fn parse_prefixes(text: &str) -> KeyPrefixes {
+        let fields = text.split_once(" nodes=").map_or(text, |(fields, _)| fields);
+        KeyPrefixes::parse(Fields(fields).get("prefixes").unwrap_or_default())
     }
 
     /// Returns the latest known incarnation ID of the node with this address, or `None` if it is
@@ -394,6 +422,50 @@ mod tests {
     }
 
     #[test]
+    fn every_field_is_written_as_version_0_2_0_writes_it() {
+        let text = "redlockd/2 run_id=r joining=m because=clock since_ms=5 seen_ms=6 ahead_ms=7 \
+            max_ttl_ms=8 counter=quorum listed_ms=9 id=1.0000000a seats=1.0000000a,0 replid=p \
+            before=a%20b group=eu routes=2;eu/>eu pinned_ttl_ms=3:4 pinned_nodes=5:a%20b,c%25 \
+            uncommitted=1 prefixes=@1,a%20%25%2C@@2 nodes=a b,c";
+        let record = MembershipRecord::parse(text).unwrap();
+
+        assert_eq!(record.to_string(), text);
+        assert_eq!(record.pins.ttl_limit_ms(), Some(4));
+        assert_eq!(record.pins.nodes.unwrap().value, ["a b", "c%"].map(Arc::from));
+        assert_eq!(record.prefixes, KeyPrefixes([("".into(), 1), ("a %,@".into(), 2)].into()));
+    }
+
+    #[test]
+    fn a_malformed_optional_field_is_ignored() {
+        let with = |field: &str| {
+            MembershipRecord::parse(&OLD.replace(" nodes=", &format!(" {field} nodes="))).unwrap()
+        };
+
+        for field in [
+            "pinned_ttl_ms=5",
+            "pinned_ttl_ms=x:5",
+            "pinned_ttl_ms=5:x",
+            "pinned_ttl_ms=5:0",
+            "pinned_nodes=a,b",
+            "pinned_nodes=x:a,b",
+            "pinned_nodes=5:a,b,c,d,e,f,g,h,i,j",
+            "uncommitted=yes",
+            "prefixes=",
+            "prefixes=a",
+            "unknown=1",
+        ] {
+            assert_eq!(with(field), MembershipRecord::parse(OLD).unwrap(), "{field}");
+        }
+        assert_eq!(with("prefixes=a@x,b@2").prefixes.to_string(), "b@2");
+    }
+
+    #[test]
+    fn an_unreadable_record_still_lists_its_prefixes() {
+        let prefixes = MembershipRecord::parse_prefixes("redlockd/9 prefixes=a@1 nodes=a");
+        assert_eq!(prefixes.to_string(), "a@1");
+    }
+
+    #[test]
     fn later_ids_win() {
         let (first, second) = (
             IncarnationId::after(IncarnationId::NONE, 70, 9),
@@ -418,18 +490,26 @@ mod tests {
         fn records_round_trip(
             ids in prop::collection::vec((0_u64..1 << 53, any::<u32>()), 3), recovery_id in "[0-9a-f]{1,16}", joins: bool,
             ahead_ms in prop::option::of(any::<u32>()), numbers: [u32; 4], replid in "[0-9a-f]{0,8}", listed_before: bool,
-            group in "[a-z]{0,3}", prefixes in prop::collection::vec("\\PC{1,5}", 0..3),
+            group in "[a-z]{0,3}", routed in prop::collection::vec("\\PC{1,5}", 0..3),
+            pinned_nodes in prop::option::of(prop::collection::vec("[a-c %205:=/]{1,8}( nodes=)?", 1..=9)),
+            pinned_ttl_ms in prop::option::of(1_u64..), version: u64, is_uncommitted: bool,
+            prefixes in prop::collection::btree_map("[a %20C5,@:=\n]{0,6}( nodes=| prefixes=)?", any::<u64>(), 0..4),
         ) {
             let incarnations: Vec<IncarnationId> = ids.iter().map(|(micros, random)| IncarnationId { micros: *micros + 1, random: *random }).collect();
             let [since_ms, seen_ms, max_ttl_ms, listed_ms] = numbers.map(u64::from);
             let recovery =
                 RecordedRecovery { recovery_id: recovery_id.into(), reason: RecoveryReason::Clock, since_ms, seen_ms, ahead_ms: ahead_ms.map(u64::from) };
-            let nodes: Vec<Arc<str>> = ["r1:6379", "/run/my redis.sock", "c"].map(Arc::from).into();
+            let nodes: Vec<Arc<str>> = ["r1:6379", "/run/my redis.sock", "c pinned_ttl_ms=1:1 uncommitted=1 prefixes=c@1"].map(Arc::from).into();
+            let pins = OperatorOverrides {
+                nodes: pinned_nodes.map(|names| VersionedSetting::after(None, version, names.into_iter().map(Arc::from).collect())),
+                max_ttl_ms: pinned_ttl_ms.map(|ms| VersionedSetting::after(None, version, ms)),
+            };
             let previous_nodes = if listed_before { nodes[..2].to_vec() } else { Vec::new() };
             let record = MembershipRecord {
                 run_id: "r".into(), recovery: joins.then_some(recovery), max_ttl_ms, counter: FencingCounterKind::Quorum, listed_ms,
                 id: incarnations[0], incarnations, replid: replid.into(), previous_nodes, group: group.as_str().into(), nodes,
-                routes: RoutingTable::initial(prefixes.iter().map(|prefix| (prefix.as_str().into(), "eu".into()))).into(),
+                routes: RoutingTable::initial(routed.iter().map(|prefix| (prefix.as_str().into(), "eu".into()))).into(),
+                pins, is_uncommitted, prefixes: KeyPrefixes(prefixes.into_iter().map(|(prefix, used)| (prefix.into(), used)).collect()),
             };
             prop_assert_eq!(MembershipRecord::parse(&record.to_string()), Some(record));
         }
@@ -437,6 +517,14 @@ mod tests {
         #[test]
         fn the_parser_never_panics(text in "(redlockd/1)?( (run_id|joining|seats|id|before|nodes)=[a-z0-9., %]{0,9}){0,8}") {
             let _ = MembershipRecord::parse(&text);
+        }
+
+        #[test]
+        fn no_optional_value_makes_a_record_unreadable(
+            fields in "( (pinned_ttl_ms|pinned_nodes|uncommitted|prefixes)=[0-9]?:?[a0125C%,:@]{0,9}){0,5}",
+        ) {
+            let record = MembershipRecord::parse(&OLD.replace(" nodes=", &(fields + " nodes="))).unwrap();
+            prop_assert_eq!(MembershipRecord::parse(&record.to_string()), Some(record));
         }
     }
 }

@@ -4,12 +4,12 @@
 //!
 //! An operator sets them with `nodes set` or `limits set`. They are also called pinned settings.
 //!
-//! Each node stores them as extra fields of its membership record. Every setting has its own
-//! version, and the later version wins, so proxies can merge what they read in any order.
+//! Each node stores them in its membership record. Every setting has its own version, and the later
+//! version wins, so proxies can merge what they read in any order.
 
+use std::fmt;
 use std::sync::Arc;
 
-use super::membership_record::{Fields, MembershipRecord};
 use crate::quorum::Quorum;
 
 /// The value that an operator has given one setting.
@@ -30,63 +30,53 @@ impl<T> VersionedSetting<T> {
         let min_version = earlier.map_or(0, |setting| setting.version.saturating_add(1));
         Self { version: now_ms.max(min_version), value }
     }
+}
 
-    fn parse(text: &str, value: impl FnOnce(&str) -> Option<T>) -> Option<Self> {
-        let (version, rest) = text.split_once(':')?;
-        Some(Self { version: version.parse().ok()?, value: value(rest)? })
+impl VersionedSetting<u64> {
+    /// Parses the `Display` form. Returns `None` if the text is malformed or the TTL is 0.
+    pub(super) fn parse_ttl_ms(text: &str) -> Option<Self> {
+        let (version, ms) = text.split_once(':')?;
+        let value = ms.parse().ok().filter(|ms| *ms > 0)?;
+        Some(Self { version: version.parse().ok()?, value })
+    }
+}
+
+impl fmt::Display for VersionedSetting<u64> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.version, self.value)
+    }
+}
+
+impl VersionedSetting<Vec<Arc<str>>> {
+    /// Parses the `Display` form. Returns `None` if the text is malformed or the list is too long
+    /// for a cluster.
+    pub(super) fn parse_nodes(text: &str) -> Option<Self> {
+        let (version, list) = text.split_once(':')?;
+        let unescape = |name: &str| name.replace("%20", " ").replace("%25", "%").into();
+        let value: Vec<Arc<str>> = list.split(',').map(unescape).collect();
+        Quorum::of(value.len())?;
+        Some(Self { version: version.parse().ok()?, value })
+    }
+}
+
+impl fmt::Display for VersionedSetting<Vec<Arc<str>>> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let escaped = self.value.join(",").replace('%', "%25").replace(' ', "%20");
+        write!(f, "{}:{escaped}", self.version)
     }
 }
 
 /// The settings that an operator has set for one group with `nodes set` or `limits set`. A setting
 /// that is `None` follows the proxies' configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OperatorOverrides {
+pub struct OperatorOverrides {
     /// The node list that the group must reach.
-    pub nodes: Option<VersionedSetting<Vec<Arc<str>>>>,
+    pub(crate) nodes: Option<VersionedSetting<Vec<Arc<str>>>>,
     /// The longest TTL that may be granted, in milliseconds.
-    pub max_ttl_ms: Option<VersionedSetting<u64>>,
-}
-
-fn parse_node_list(list: &str) -> Option<Vec<Arc<str>>> {
-    let names: Vec<Arc<str>> =
-        list.split(',').map(|name| name.replace("%20", " ").replace("%25", "%").into()).collect();
-    // Reject a list that is too long for a cluster.
-    Quorum::of(names.len())?;
-    Some(names)
-}
-
-fn parse_ttl_ms(text: &str) -> Option<u64> {
-    text.parse().ok().filter(|ms| *ms > 0)
+    pub(crate) max_ttl_ms: Option<VersionedSetting<u64>>,
 }
 
 impl OperatorOverrides {
-    /// Reads the settings from the text of a membership record. Ignores malformed fields.
-    pub(crate) fn parse(record: &str) -> Self {
-        let Some((fields, _)) = record.split_once(" nodes=") else { return Self::default() };
-        let nodes = Fields(fields).get("pinned_nodes");
-        let max_ttl_ms = Fields(fields).get("pinned_ttl_ms");
-
-        Self {
-            nodes: nodes.and_then(|text| VersionedSetting::parse(text, parse_node_list)),
-            max_ttl_ms: max_ttl_ms.and_then(|text| VersionedSetting::parse(text, parse_ttl_ms)),
-        }
-    }
-
-    /// Returns the text of `record` with these settings.
-    pub(crate) fn write_into(&self, record: &MembershipRecord) -> Arc<str> {
-        let mut fields = String::new();
-        if let Some(VersionedSetting { version, value }) = &self.max_ttl_ms {
-            fields += &format!(" pinned_ttl_ms={version}:{value}");
-        }
-        if let Some(VersionedSetting { version, value }) = &self.nodes {
-            let escaped = value.join(",").replace('%', "%25").replace(' ', "%20");
-            fields += &format!(" pinned_nodes={version}:{escaped}");
-        }
-
-        // The node list must remain the record's last field.
-        record.to_string().replacen(" nodes=", &(fields + " nodes="), 1).into()
-    }
-
     /// Copies each setting for which `other` has a newer version. Returns whether anything changed.
     pub(crate) fn merge(&mut self, other: &Self) -> bool {
         let is_changed = other.nodes > self.nodes || other.max_ttl_ms > self.max_ttl_ms;
@@ -103,21 +93,7 @@ impl OperatorOverrides {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
-
-    const RECORD: &str =
-        "redlockd/2 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 id=0 seats=0,0 nodes=a b,c";
-
-    #[test]
-    fn a_record_without_pins_is_written_unchanged() {
-        assert_eq!(OperatorOverrides::parse(RECORD), OperatorOverrides::default());
-        assert_eq!(
-            &*OperatorOverrides::default().write_into(&MembershipRecord::parse(RECORD).unwrap()),
-            RECORD
-        );
-    }
 
     #[test]
     fn concurrent_commands_for_different_settings_both_apply() {
@@ -135,20 +111,5 @@ mod tests {
             Some(VersionedSetting::after(known.max_ttl_ms.as_ref(), 0, 1)) > known.max_ttl_ms,
             "the clock went backwards"
         );
-    }
-
-    proptest! {
-        #[test]
-        fn pins_round_trip_and_leave_the_record_readable(
-            names in prop::collection::vec("[a-c %20:=/]{1,8}( nodes=)?", 1..=9),
-            ms in 1_u64..,
-            version: u64,
-        ) {
-            let names = names.into_iter().map(Arc::from).collect();
-            let pins = OperatorOverrides { nodes: Some(VersionedSetting { version, value: names }), max_ttl_ms: Some(VersionedSetting { version, value: ms }) };
-            let record = MembershipRecord::parse(RECORD).unwrap();
-            let text = pins.write_into(&record);
-            prop_assert_eq!((OperatorOverrides::parse(&text), MembershipRecord::parse(&text)), (pins, Some(record)));
-        }
     }
 }

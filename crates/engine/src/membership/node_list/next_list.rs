@@ -151,8 +151,8 @@ impl MembershipView {
 
         let is_current = self.is_intact(node)
             && !self.clocks.is_untrusted(node)
-            && known.extras().pins == *self.settings.pins()
-            && !known.extras().is_uncommitted
+            && record.pins == *self.settings.pins()
+            && !record.is_uncommitted
             && is_same(stored, &record.nodes);
 
         // The cluster's `max_ttl` depends on the proposed list. With that value, a proposal could

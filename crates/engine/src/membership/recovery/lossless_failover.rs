@@ -179,7 +179,7 @@ impl MembershipView {
         require(has_voted, UnprovenFailover::NoRecentVote)?;
         require(self.clocks_agree(node, old.clock, new.clock), UnprovenFailover::Clocks)?;
 
-        // Editing the text keeps the fields that `MembershipRecord` lacks.
+        // Editing the text keeps the format tag, and the fields of a later version.
         let moved = text
             .replacen(&format!(" run_id={}", record.run_id), &format!(" run_id={}", new.run_id), 1)
             .replacen(&format!(" replid={}", record.replid), &format!(" replid={}", new.replid), 1);

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::membership::MembershipRecordChange;
-use crate::nodes::membership_record::{
-    MembershipRecord, RecordedRecovery, RecoveryReason, without_tag,
-};
+use crate::nodes::membership_record::{MembershipRecord, RecordedRecovery, RecoveryReason};
 
 /// This proxy's part in the recoveries of one node.
 #[derive(Clone, Debug, Default)]
@@ -72,7 +70,7 @@ impl RecoveryState {
     pub(in crate::membership) fn on_read(&mut self, recovery: &RecordedRecovery, text: &str) {
         self.running.was_empty |= recovery.reason == RecoveryReason::Missing;
 
-        let is_own_write = self.last_written.as_deref().map(without_tag) == Some(without_tag(text));
+        let is_own_write = self.last_written.as_deref() == Some(text);
         if is_own_write || (self.is_owned(recovery) && !self.is_taken_over(recovery)) {
             self.running.owned_id = Some(recovery.recovery_id.clone());
         } else {

@@ -160,12 +160,7 @@ impl MembershipView {
         }
 
         let new = MembershipRecord { routes: next.clone(), ..record.clone() };
-        let change = MembershipRecordChange {
-            expected: known.connection().text.clone(),
-            new: self.record_text(node, &new),
-            block_end: None,
-        };
-        Some((node, change))
+        Some((node, self.change_to(node, new)))
     }
 
     pub(in crate::membership) fn is_of_our_group(&self, record: &MembershipRecord) -> bool {

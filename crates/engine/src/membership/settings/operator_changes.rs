@@ -255,7 +255,8 @@ impl MembershipView {
         let quorum = self.quorum();
         quorum.reached(
             self.voters_in(quorum)
-                .filter(|node| self.nodes[*node].extras().pins == *self.settings.pins())
+                .filter_map(|node| self.record(node))
+                .filter(|record| record.pins == *self.settings.pins())
                 .count(),
         )
     }

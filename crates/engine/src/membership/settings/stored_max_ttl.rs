@@ -59,16 +59,18 @@ impl MembershipView {
 
         // A node's own limit counts, because a proxy that has yet to learn of a higher one can
         // still lower that node's `max_ttl`.
-        let limits = self.listed_records().flat_map(|(node, record)| {
-            [Some(record.max_ttl_ms), self.nodes[node].extras().pins.ttl_limit_ms()]
-        });
+        let limits = self
+            .listed_records()
+            .flat_map(|(_, record)| [Some(record.max_ttl_ms), record.pins.ttl_limit_ms()]);
         let smallest_ms = limits.flatten().min().unwrap_or_default();
         self.settings.review_grant_limit(smallest_ms);
 
         let pin = &self.settings.pins().max_ttl_ms;
         let is_pin_everywhere = pin.is_some()
             && are_all_intact
-            && self.members().all(|node| self.nodes[node].extras().pins.max_ttl_ms == *pin);
+            && self
+                .members()
+                .all(|node| self.record(node).is_some_and(|record| record.pins.max_ttl_ms == *pin));
         if is_pin_everywhere {
             self.settings.on_limit_stored(self.last_reply());
         } else {

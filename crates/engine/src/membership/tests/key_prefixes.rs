@@ -81,11 +81,22 @@ fn prefixes_that_an_older_proxy_drops_are_restored_only_on_voting_nodes() {
     let mut world = after_proxies(&["billing:", "shop:"]);
     world.texts[0] = String::new();
     world.settle();
-    world.texts = Vec::from_iter((0..5).map(|node| world.record(node).to_string()));
+    world.texts = Vec::from_iter((0..5).map(|node| {
+        MembershipRecord { prefixes: KeyPrefixes::default(), ..world.record(node) }.to_string()
+    }));
     assert_eq!(world.all(), [false, true, true, true, true]);
     world.settle();
     assert_eq!(
         Vec::from_iter(world.texts.iter().map(|text| listed_key_prefixes(text).len())),
         [0, 2, 2, 2, 2]
     );
+}
+
+#[test]
+fn the_stored_prefixes_stay_known_while_the_nodes_reconnect() {
+    let mut world = after_proxies(&["billing:", "shop:"]);
+    for node in 0..5 {
+        world.members.on_connected(node, RUN.into(), replication("r", false), world.now);
+    }
+    assert_eq!(world.members.stored_key_prefixes().join(" "), "billing: shop:");
 }
