@@ -3,12 +3,10 @@
 import json
 import secrets
 
-from harness import REPO, CommandError, SandboxTest, code_block, create_certificate, run, wait_until
+from harness import CommandError, SandboxTest, create_certificate, run, wait_until
 
 from . import manifests
 from .manifests import Document, only
-
-RELEASE_0_1_9 = "89fb42d0"
 
 
 class ControlPlane(SandboxTest):
@@ -70,7 +68,7 @@ class ControlPlane(SandboxTest):
 
     def test_manifests(self) -> None:
         # The checks share the API server, which is slow to start.
-        for check in [self.check_chart, self.check_drain, self.check_added_volumes]:
+        for check in [self.check_chart, self.check_drain]:
             with self.subTest(check.__name__):
                 check()
 
@@ -93,14 +91,9 @@ class ControlPlane(SandboxTest):
             del pod["spec"]["securityContext"]
             self.assertRaisesRegex(CommandError, "violates PodSecurity", self.create_pod, "root", pod)
 
-    def apply_old_overlay(self, commit: str) -> None:
-        archive = self.directory / "old.tar"
-        run("git", "-C", REPO, "archive", f"--prefix={commit}/", "--output", archive, commit, "deploy")
-        run("tar", "-xf", archive, "-C", self.directory)
-        self.kubectl("apply", "-k", self.directory / commit / "deploy/kubernetes-small")
-
     def check_drain(self) -> None:
         self.start("kube-scheduler", f"--kubeconfig={self.kubeconfig}", "--secure-port=0", "--leader-elect=false")
+        self.kubectl("apply", "-k", manifests.SMALL)
         template = only("StatefulSet", manifests.kustomize(manifests.SMALL))["spec"]["template"]
         # The StatefulSet's controller would add a claim, which no provisioner could bind here.
         template["spec"]["volumes"] = [{"name": "data", "emptyDir": {}}]
@@ -125,37 +118,6 @@ class ControlPlane(SandboxTest):
 
         self.kubectl("uncordon", drained)
         wait_until(lambda: self.machine_of("a") == drained, "the pod returns", retry_on=(CommandError,))
-
-    def check_added_volumes(self) -> None:
-        """Follows the documented upgrade of Redis pods without volumes."""
-        self.kubectl("delete", "pods,statefulsets", "--all", "--force")
-        self.apply_old_overlay(RELEASE_0_1_9)
-        flags = [f"--kubeconfig={self.kubeconfig}", "--secure-port=0", "--leader-elect=false"]
-        self.start("kube-controller-manager", *flags, "--controllers=statefulset,garbagecollector")
-
-        def claims() -> list[list[str]]:
-            pods = (self.get(f"pod/redlockd-redis-{number}")["spec"] for number in range(3))
-            return [[volume["persistentVolumeClaim"]["claimName"] for volume in pod.get("volumes", [])] for pod in pods]
-
-        def wait_for_claims(count: int) -> None:
-            expected = [[f"data-redlockd-redis-{number}"] if number < count else [] for number in range(3)]
-            wait_until(lambda: claims() == expected, f"{count} of the pods have a volume", retry_on=(CommandError,))
-
-        def pod_ids() -> str:
-            return self.kubectl("get", "pods", "-o", "jsonpath={.items[*].metadata.uid}")
-
-        wait_for_claims(0)
-        old_pods = pod_ids()
-        self.assertRaisesRegex(CommandError, "Forbidden|immutable", self.kubectl, "apply", "-k", manifests.SMALL)
-
-        upgrade = code_block("deploy/kubernetes/README.md", "sh", "--cascade=orphan")
-        run("sh", "-ec", upgrade, env=self.env, cwd=REPO)
-        self.assertEqual(pod_ids(), old_pods)
-
-        # No kubelet would complete an eviction.
-        for number in range(3):
-            self.kubectl("delete", f"pod/redlockd-redis-{number}", "--force")
-            wait_for_claims(number + 1)
 
     def machine_of(self, pod: str) -> str:
         return str(self.get(f"pod/{pod}")["spec"].get("nodeName", ""))
