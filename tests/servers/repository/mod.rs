@@ -7,7 +7,6 @@ use std::process::Command;
 mod command_lines;
 mod docs;
 mod lua;
-mod messages;
 mod modules;
 mod tooling;
 
