@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -52,6 +52,9 @@ impl ReplyTrigger {
     }
 }
 
+/// The bytes that the client has sent on each connection, or `None` if the gate does not record.
+type Recording = Mutex<Option<Vec<Vec<u8>>>>;
+
 /// A TCP relay that injects faults between clients and a server.
 ///
 /// Data that is held back is delivered when the gate opens, even if the client has disconnected
@@ -62,6 +65,7 @@ pub struct FaultGate {
     cuts: watch::Sender<DisconnectMode>,
     swallow: Arc<AtomicBool>,
     trigger: Arc<ReplyTrigger>,
+    recording: Arc<Recording>,
     port: Arc<AtomicU16>,
     accepted: Arc<AtomicU64>,
     _tasks: JoinSet<()>,
@@ -70,18 +74,25 @@ pub struct FaultGate {
 impl FaultGate {
     /// Starts an open gate in front of the server on loopback port `port`.
     pub async fn in_front_of(port: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        Self::listening_at("127.0.0.1:0", port).await
+    }
+
+    /// Like [`Self::in_front_of`], but accepts the clients at `address`.
+    pub async fn listening_at(address: impl ToSocketAddrs, port: u16) -> Self {
+        let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
 
         let (hold, watched) = watch::channel(GateFaults::default());
         let (cuts, cut) = watch::channel(DisconnectMode::default());
         let swallow = Arc::new(AtomicBool::new(false));
         let trigger = Arc::new(ReplyTrigger { key: Mutex::new(None), hold: hold.clone() });
+        let recording = Arc::<Recording>::default();
         let valve = ConnectionRelay {
             hold: watched,
             cut,
             swallow: swallow.clone(),
             trigger: trigger.clone(),
+            recording: recording.clone(),
         };
 
         let port = Arc::new(AtomicU16::new(port));
@@ -115,12 +126,22 @@ impl FaultGate {
             }
         });
 
-        Self { address, hold, cuts, swallow, trigger, port, accepted, _tasks: tasks }
+        Self { address, hold, cuts, swallow, trigger, recording, port, accepted, _tasks: tasks }
     }
 
     /// Returns the number of connections that clients have opened so far.
     pub fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
+    }
+
+    /// Keeps a copy of the requests of every connection that is opened from now on.
+    pub fn record_requests(&self) {
+        self.recording.lock().unwrap().get_or_insert_default();
+    }
+
+    /// Returns the bytes that the client has sent on each recorded connection.
+    pub fn recorded_requests(&self) -> Vec<Vec<u8>> {
+        self.recording.lock().unwrap().clone().expect("the gate records no requests")
     }
 
     /// Forwards to the server on `port` from now on, and closes all existing connections.
@@ -208,6 +229,7 @@ struct ConnectionRelay {
     cut: watch::Receiver<DisconnectMode>,
     swallow: Arc<AtomicBool>,
     trigger: Arc<ReplyTrigger>,
+    recording: Arc<Recording>,
 }
 
 /// Error indicating that a reply was dropped, which closes the connection in both directions.
@@ -215,12 +237,22 @@ struct ReplyDropped;
 
 impl ConnectionRelay {
     async fn relay(mut self, mut client: TcpStream, mut server: TcpStream) {
+        let recording_index = self.recording.lock().unwrap().as_mut().map(|connections| {
+            connections.push(Vec::new());
+            connections.len() - 1
+        });
+
         let reset = {
             let (from_client, to_client) = client.split();
             let (from_server, to_server) = server.split();
 
             let on_request = |data: &[u8]| {
                 self.trigger.on_request(data);
+                if let Some(index) = recording_index
+                    && let Some(connections) = &mut *self.recording.lock().unwrap()
+                {
+                    connections[index].extend(data);
+                }
                 Ok(())
             };
             let on_reply = |_: &[u8]| match self.swallow.swap(false, Ordering::Relaxed) {

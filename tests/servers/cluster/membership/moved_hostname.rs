@@ -5,22 +5,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
+use crate::support::fault_gate::FaultGate;
 use crate::support::resolver::FakeResolver;
-
-/// Makes `server` reachable at `port` of the loopback address `ip`.
-async fn forward(ip: &str, port: u16, server: &Redis) -> AbortOnDropHandle<()> {
-    let listener = TcpListener::bind((ip, port)).await.unwrap();
-    let target = server.address();
-
-    AbortOnDropHandle::new(tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let mut server = TcpStream::connect(&target).await.unwrap();
-            tokio::spawn(
-                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
-            );
-        }
-    }))
-}
 
 /// Restarts `proxy` with a fake resolver, which at first returns `127.0.0.1`.
 async fn restart_with_resolver(proxy: &mut Proxy) -> FakeResolver {
@@ -39,7 +25,7 @@ async fn a_running_proxy_follows_a_hostname_to_a_new_server() {
     let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
     let new = Redis::start(&[]);
     let port = cluster.nodes[0].port;
-    let _relay = forward("127.0.0.2", port, &new).await;
+    let _gate = FaultGate::listening_at(("127.0.0.2", port), new.port).await;
 
     let mut urls = cluster.urls();
     urls[0] = format!("redis://localhost:{port}");
@@ -72,7 +58,7 @@ async fn a_restart_joins_a_new_cluster_while_the_old_server_still_runs() {
     let new = Deployment::nodes(1).patient().named_nodes().flags(&RESUME).without_bootstrap();
     let _other = new.proxy().start().await;
     new.wait_for_id().await;
-    let _relay = forward("127.0.0.2", port, &new.nodes[0]).await;
+    let _gate = FaultGate::listening_at(("127.0.0.2", port), new.nodes[0].port).await;
     resolver.set_address("127.0.0.2");
     proxy.wait_for_log("restart this proxy").await;
 
@@ -82,7 +68,7 @@ async fn a_restart_joins_a_new_cluster_while_the_old_server_still_runs() {
     hold_on_first(1, &new, &proxy, "job").await;
 }
 
-/// Like [`forward`], but hides the server's `run_id`.
+/// Makes `server` reachable at `port` of the loopback address `ip`, and hides its `run_id`.
 async fn forward_anonymously(ip: &str, port: u16, server: &Redis) -> AbortOnDropHandle<()> {
     let listener = TcpListener::bind((ip, port)).await.unwrap();
     let target = server.address();
