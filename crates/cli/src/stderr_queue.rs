@@ -4,7 +4,6 @@
 //! `tracing-appender`, this module does not panic at a process limit, and does not print to
 //! standard output if the queue is full at exit.
 
-use std::convert::Infallible;
 use std::io::{self, Write, stderr};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -118,7 +117,7 @@ impl Write for Stderr {
 struct WriterThread {
     messages: Sender<(Stderr, Vec<u8>)>,
     /// A channel that closes when the thread has written its last message.
-    exit: Receiver<Infallible>,
+    exit: Receiver<!>,
 }
 
 impl WriterThread {

@@ -2,7 +2,6 @@
 //!
 //! A real proxy cannot take this part, because its rate limit spares renewals and releases.
 
-use std::convert::Infallible;
 use std::pin::pin;
 
 use axum::body::Body;
@@ -58,7 +57,7 @@ async fn respond(
     let (head, body) = request.into_parts();
     if head.uri.path().ends_with("/Session") {
         let replies = session_requests(body).take_until(ended).filter_map(move |request| {
-            std::future::ready(session_reply(&request, &on_rejection).map(Ok::<_, Infallible>))
+            std::future::ready(session_reply(&request, &on_rejection).map(Ok::<_, !>))
         });
         let response = Response::builder().header("content-type", "application/grpc");
         return response.body(Body::from_stream(replies));

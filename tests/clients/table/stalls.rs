@@ -1,7 +1,6 @@
 //! Detects when the machine is too slow for the timing that the cases assume.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use super::network::SETTLE_TIME;
@@ -19,7 +18,7 @@ pub struct StallDetector {
 }
 
 impl StallDetector {
-    pub async fn run(&self, servers: &SharedServers) -> Infallible {
+    pub async fn run(&self, servers: &SharedServers) -> ! {
         loop {
             let start = Instant::now();
             self.probe_start.set(Some(start));

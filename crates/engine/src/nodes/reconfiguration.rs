@@ -127,6 +127,8 @@ pub(crate) fn is_committed(before: &[Arc<str>], on_ms: &[u64], longest_ms: u64) 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn names(names: &str) -> Vec<Arc<str>> {
@@ -153,11 +155,11 @@ mod tests {
             (fits("abcd", &five, 20_000), fits("abcdef", &five, 20_000)),
             (NodeListMatch::Next, NodeListMatch::Next)
         );
-        assert!(
-            matches!(fits("abcd", &five, 19_999), NodeListMatch::Incompatible(why) if why.contains("differs in e"))
+        assert_matches!(
+            fits("abcd", &five, 19_999), NodeListMatch::Incompatible(why) if why.contains("differs in e")
         );
-        assert!(
-            matches!(fits("abc", &five, u64::MAX), NodeListMatch::Incompatible(why) if why.contains("d, e")),
+        assert_matches!(
+            fits("abc", &five, u64::MAX), NodeListMatch::Incompatible(why) if why.contains("d, e"),
             "a change of two nodes is never allowed"
         );
     }
@@ -168,12 +170,10 @@ mod tests {
         let old =
             |age_ms, was_ours| match_node_list(&names("abcde"), &changed, age_ms, 10_000, was_ours);
         assert_eq!(old(9_999, true), NodeListMatch::Previous);
-        assert!(
-            matches!(old(10_000, true), NodeListMatch::Incompatible(_))
-                && matches!(old(20_000, true), NodeListMatch::Incompatible(_))
-        );
-        assert!(
-            matches!(old(u64::MAX, true), NodeListMatch::Incompatible(why) if !why.contains("ago")),
+        assert_matches!(old(10_000, true), NodeListMatch::Incompatible(_));
+        assert_matches!(old(20_000, true), NodeListMatch::Incompatible(_));
+        assert_matches!(
+            old(u64::MAX, true), NodeListMatch::Incompatible(why) if !why.contains("ago"),
             "a list that has never changed has no age"
         );
         assert_eq!(
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn a_corrupt_max_ttl_does_not_shorten_the_interval_between_changes() {
         let result = match_node_list(&names("abcd"), &record("", "abcde"), 20_000, 1 << 63, false);
-        assert!(matches!(result, NodeListMatch::Incompatible(_)), "{result:?}");
+        assert_matches!(result, NodeListMatch::Incompatible(_));
     }
 
     #[test]

@@ -175,7 +175,7 @@ fn a_low_lag_without_a_new_offset_is_no_evidence() {
     group.assert_stops_after_timeout();
 
     group.run(2);
-    assert!(matches!(group.status(), VoteStatus::LostReplica(_)));
+    assert_matches!(group.status(), VoteStatus::LostReplica(_));
 }
 
 #[test]
