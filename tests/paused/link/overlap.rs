@@ -104,7 +104,7 @@ async fn a_tombstone_overlaps_with_acquires_but_not_with_a_repair() {
     fixture.no_call().await;
 
     tombstone.all_yes();
-    assert!(matches!(fixture.call().await.ops[..], [Operation::Repair { .. }]));
+    std::assert_matches!(fixture.call().await.ops[..], [Operation::Repair { .. }]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -183,7 +183,7 @@ async fn a_failed_operation_does_not_affect_the_rest_of_its_batch() {
         assert_eq!(replies[1], Reply::Absent, "a list is no lock of ours");
         assert_eq!(replies[3], Reply::NoBlock { run_id: node.run_id.clone() });
         assert_eq!([&replies[0], &replies[2], &replies[4]], [&Reply::Yes; 3]);
-        assert!(matches!(replies[5], Reply::Tokens { .. }), "{:?}", replies[5]);
+        std::assert_matches!(replies[5], Reply::Tokens { .. });
     })
     .await;
 }

@@ -146,7 +146,7 @@ async fn a_shared_key_without_an_expiry_gets_that_of_its_holders() {
             .eval(script, &[KEY.as_bytes(), request_value(1, 1, 1).as_str().as_bytes()])
             .unwrap();
 
-        assert!(matches!(node.one(acquire(KEY, &value(2), LONG)).await, Reply::Other(_)));
+        std::assert_matches!(node.one(acquire(KEY, &value(2), LONG)).await, Reply::Other(_));
         assert_eq!(node.one(acquire(KEY, &value(2), LONG)).await, Reply::Yes);
     })
     .await;

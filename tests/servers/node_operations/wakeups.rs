@@ -197,7 +197,7 @@ async fn a_server_restart_closes_its_subscriptions() {
 
         node.restart().await;
         let end = tokio::time::timeout(TEST_TIMEOUT, subscription.next()).await.expect("an end");
-        assert!(matches!(end, Err(ConnectionError::Closed(_))), "{end:?}");
+        std::assert_matches!(end, Err(ConnectionError::Closed(_)));
         assert_eq!(acquire_and_release(node, 7).await, released_to(0));
     })
     .await;

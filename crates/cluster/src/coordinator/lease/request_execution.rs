@@ -1,6 +1,5 @@
 //! Runs a request on all keys of a lease, and converts the combined result to a response.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,13 +128,13 @@ impl RunningLeaseRequest {
         tokio::select! {
             biased;
             verdict = self.combined_verdict() => verdict,
-            never = self.skip_slow_nodes(), if ends_lease(&self.first) => match never {},
+            never = self.skip_slow_nodes(), if ends_lease(&self.first) => never,
         }
     }
 
     /// Stops waiting for slow nodes after twice the time that all keys took to reach a quorum, or
     /// at the quorum if a node's last call took longer than that.
-    async fn skip_slow_nodes(&self) -> Infallible {
+    async fn skip_slow_nodes(&self) -> ! {
         let serving = &*self.first.serving;
         let env = &*serving.env;
         // Most releases finish during this sleep, which saves them the wake-up at the quorum.

@@ -18,12 +18,13 @@ use fred::types::config::{
     Config, ConnectionConfig, PerformanceConfig, Server, ServerConfig, TlsConnector,
     UnresponsiveConfig,
 };
-use fred::types::{Builder, ConnectHandle, InfoKind, Message, RespVersion, Value};
+use fred::types::{Builder, InfoKind, Message, RespVersion, Value};
 use futures::future::{BoxFuture, TryFutureExt as _};
 use redlock_types::dns;
 use tokio::sync::broadcast;
-use tokio::task::{AbortHandle, JoinError};
+use tokio::task::JoinError;
 use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::tls::nodes::NodeTls;
 
@@ -271,12 +272,11 @@ impl RedisNode {
             .build()
             .map_err(|error| closed(&error, &secrets))?;
 
-        let task = client.connect();
         // If this future is dropped, the task must not go on to open an unused connection.
-        let end = AbortOnDrop(task.abort_handle());
+        let task = AbortOnDropHandle::new(client.connect());
         client.wait_for_connect().await.map_err(|error| closed(&error, &secrets))?;
         let messages = client.message_rx();
-        Ok(RedisPubSubConnection { client, secrets, messages, task, _end: end })
+        Ok(RedisPubSubConnection { client, secrets, messages, task })
     }
 
     async fn open_last_server(&self) -> Option<RedisConnection> {
@@ -372,16 +372,6 @@ impl Node for RedisNode {
     }
 }
 
-/// A guard that aborts the pub/sub connection's background task when dropped, which closes the
-/// socket.
-struct AbortOnDrop(AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// Returns the reason why the pub/sub connection closed, given the result of its background task.
 fn close_reason(task: Result<Result<(), Error>, JoinError>, secrets: &SecretMask) -> Arc<str> {
     match task {
@@ -395,8 +385,8 @@ struct RedisPubSubConnection {
     client: Client,
     secrets: SecretMask,
     messages: broadcast::Receiver<Message>,
-    task: ConnectHandle,
-    _end: AbortOnDrop,
+    /// The task that owns the socket. Aborting it closes the connection.
+    task: AbortOnDropHandle<Result<(), Error>>,
 }
 
 impl RedisPubSubConnection {

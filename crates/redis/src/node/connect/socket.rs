@@ -365,10 +365,10 @@ mod tests {
         let closed = connection.closed();
         drop(peer);
         assert!(!closed.await.is_empty());
-        assert!(matches!(
+        std::assert_matches!(
             connection.execute(&[], BatchRoundTripLimit::OneRoundTrip).await,
             Err(ConnectionError::Closed(_))
-        ));
+        );
 
         let (connection, mut peer) = connected().await;
         let hanging_up = async {
@@ -377,7 +377,7 @@ mod tests {
         };
         let (replies, ()) =
             tokio::join!(connection.execute(&[], BatchRoundTripLimit::OneRoundTrip), hanging_up);
-        assert!(matches!(replies, Err(ConnectionError::Closed(_))), "{replies:?}");
+        std::assert_matches!(replies, Err(ConnectionError::Closed(_)));
     }
 
     #[tokio::test]
@@ -400,7 +400,7 @@ mod tests {
         let mut next = connection.execute(&[], BatchRoundTripLimit::OneRoundTrip);
         tokio::select! {
             biased;
-            outcome = &mut next => assert!(matches!(&outcome, Err(ConnectionError::Closed(_))), "{outcome:?}"),
+            outcome = &mut next => std::assert_matches!(&outcome, Err(ConnectionError::Closed(_))),
             () = tokio::time::sleep(Duration::from_secs(60)) => panic!("the call hangs although the connection has trailing data"),
         }
     }
@@ -414,10 +414,7 @@ mod tests {
             drop(peer);
         };
         let (probe, ()) = tokio::join!(connection.probe(), refusing);
-        assert!(
-            matches!(&probe, Err(ConnectionError::Closed(why)) if why.message.contains("protected mode")),
-            "{probe:?}"
-        );
+        std::assert_matches!(&probe, Err(ConnectionError::Closed(why)) if why.message.contains("protected mode"));
     }
 
     #[tokio::test]
@@ -463,10 +460,7 @@ mod tests {
         };
         let (replies, ()) =
             tokio::join!(connection.execute(&[], BatchRoundTripLimit::OneRoundTrip), answering);
-        assert!(
-            matches!(&replies, Err(ConnectionError::Closed(why)) if why.message.contains("RESP2")),
-            "{replies:?}"
-        );
+        std::assert_matches!(&replies, Err(ConnectionError::Closed(why)) if why.message.contains("RESP2"));
     }
 
     /// Otherwise the next call would read the cancelled call's reply.
@@ -480,10 +474,7 @@ mod tests {
         }
         peer.write_all(EMPTY).await.unwrap();
         let next = connection.execute(&[], BatchRoundTripLimit::OneRoundTrip).await;
-        assert!(
-            matches!(&next, Err(ConnectionError::Closed(why)) if why.message.contains("cancelled")),
-            "{next:?}"
-        );
+        std::assert_matches!(&next, Err(ConnectionError::Closed(why)) if why.message.contains("cancelled"));
         assert!(connection.closed().await.contains("cancelled"));
     }
 }

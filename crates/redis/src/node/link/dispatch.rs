@@ -4,7 +4,6 @@
 //! more time than 30 extra operations within a call. The operations that arrive meanwhile form the
 //! next batch.
 
-use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -70,7 +69,7 @@ impl NodeLink {
         &'a self,
         connection: &'a dyn Connection,
         open: &mut UnfinishedBatches<'a>,
-    ) -> Result<Infallible, LinkError> {
+    ) -> Result<!, LinkError> {
         let mut closed = connection.closed();
         if self.is_suspended() {
             self.probe_until_responsive(connection, &mut closed).await?;

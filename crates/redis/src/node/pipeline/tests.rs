@@ -274,13 +274,10 @@ fn incarnation_change_between_round_trips_fails_the_call() {
         [round_trip(&["+OK\r\n$-1\r\n", LOOK]), round_trip(&[&script("", &[":1\r\n"])])];
     let (replies, _) = call(&planner(), &[acquire("a"), acquire("b")], &round_trips);
     let member = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=a";
-    assert!(
-        matches!(&replies, Err(ConnectionError::Server(what)) if what.contains("member")),
-        "{replies:?}"
-    );
+    std::assert_matches!(&replies, Err(ConnectionError::Server(what)) if what.contains("member"));
     let round_trips = [round_trip(&[":1\r\n", "+OK\r\n", &script(member, &[":0\r\n"]), LOOK])];
     let (replies, _) = call(&planner(), &[release("a"), acquire("b"), inspect("c")], &round_trips);
-    assert!(matches!(replies, Err(ConnectionError::Server(_))), "{replies:?}");
+    std::assert_matches!(replies, Err(ConnectionError::Server(_)));
 }
 
 #[test]
@@ -337,7 +334,7 @@ fn evalsha_falls_back_to_eval_on_noscript() {
         call(&planner, &[], &["-NOSCRIPT no\r\n", round_trip(&[&script("m", &[])])]);
     assert!(replies.is_ok() && sent == ["batch:", "text:"], "{sent:?}");
     let (replies, _) = call(&planner, &[], &["-NOSCRIPT no\r\n", "-NOSCRIPT no\r\n"]);
-    assert!(matches!(replies, Err(ConnectionError::Server(_))), "{replies:?}");
+    std::assert_matches!(replies, Err(ConnectionError::Server(_)));
 }
 
 #[test]
@@ -348,7 +345,7 @@ fn failed_fast_release_is_retried_only_if_nothing_changed() {
     ];
     let (replies, sent) = call(&planner(), &[release("a"), release("b")], &round_trips);
     assert_eq!(sent, ["free: MGET TIME PUBSUB", "batch:R"]);
-    assert!(matches!(&replies.unwrap().replies[..], [Reply::Unknown(_), Reply::Yes]));
+    std::assert_matches!(&replies.unwrap().replies[..], [Reply::Unknown(_), Reply::Yes]);
     let round_trips = [
         round_trip(&["-NOPERM No permissions to access a key\r\n", "+OK\r\n", LOOK]),
         ":1\r\n-NOPERM No permissions to access a key\r\n",
@@ -356,7 +353,10 @@ fn failed_fast_release_is_retried_only_if_nothing_changed() {
     let (replies, sent) =
         call(&planner(), &[release("a"), release("b"), acquire("c")], &round_trips);
     assert_eq!(sent, ["free: SET MGET TIME PUBSUB", "free: free:"]);
-    assert!(matches!(&replies.unwrap().replies[..], [Reply::Yes, Reply::Unknown(_), Reply::Yes]));
+    std::assert_matches!(
+        &replies.unwrap().replies[..],
+        [Reply::Yes, Reply::Unknown(_), Reply::Yes]
+    );
     // If the user may not run scripts at all, the call fails and the releases are kept for
     // later.
     let forbidden = "-NOPERM User keycloak has no permissions to run the 'evalsha' command\r\n";
@@ -367,10 +367,7 @@ fn failed_fast_release_is_retried_only_if_nothing_changed() {
         ("-NOAUTH\r\n", "auth: "),
     ] {
         let (replies, _) = call(&planner(), &[release("a")], &[round_trip(&[answer, LOOK])]);
-        assert!(
-            matches!(&replies, Err(ConnectionError::Server(message)) if message.contains(what)),
-            "{replies:?}"
-        );
+        std::assert_matches!(&replies, Err(ConnectionError::Server(message)) if message.contains(what));
     }
 }
 
@@ -521,8 +518,9 @@ fn a_number_from_outside_a_transaction_is_not_a_vote() {
     let commands = "-NOPERM multi\r\n+OK\r\n:95\r\n$2\r\n90\r\n-ERR EXEC without MULTI\r\n";
     let (replies, _) = call(&planner, &[acquire], &[round_trip(&[commands, LOOK])]);
     let replies = replies.unwrap().replies;
-    assert!(
-        matches!(replies[..], [Reply::Unknown(NodeError { may_have_landed: true, .. })]),
+    std::assert_matches!(
+        replies[..],
+        [Reply::Unknown(NodeError { may_have_landed: true, .. })],
         "{replies:?}"
     );
     assert!(!planner.counting.lock().can_count(7));

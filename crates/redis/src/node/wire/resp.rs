@@ -1,5 +1,6 @@
 //! Encodes commands and parses replies in RESP2, the Redis wire protocol. This module does no I/O.
 
+use std::fmt::NumBuffer;
 use std::sync::Arc;
 
 use redlock_types::text;
@@ -63,7 +64,7 @@ pub(super) fn write_joined_string(out: &mut Vec<u8>, prefix: &[u8], word: &[u8])
 
 /// Writes a number as a decimal bulk string.
 pub(crate) fn write_number(out: &mut Vec<u8>, number: u64) {
-    write_bulk_string(out, itoa::Buffer::new().format(number).as_bytes());
+    write_bulk_string(out, number.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Writes a complete command as an array of bulk strings.
@@ -85,7 +86,7 @@ fn write_prefixed(out: &mut Vec<u8>, kind: u8, number: usize) {
     }
 
     out.push(kind);
-    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
     out.extend_from_slice(b"\r\n");
 }
 

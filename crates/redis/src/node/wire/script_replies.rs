@@ -480,7 +480,7 @@ mod tests {
         let decoded = decode_one(RespValue::List(vec![bytes(b"17"), RespValue::List(locks)]));
         assert_eq!(decoded, Reply::Scanned { next: "17".into(), locks: expected });
         for bad in [bytes(b"-NOPERM"), RespValue::List(vec![bytes(b"0")]), RespValue::Integer(2)] {
-            assert!(matches!(decode_one(bad), Reply::Unknown(_)));
+            std::assert_matches!(decode_one(bad), Reply::Unknown(_));
         }
     }
 

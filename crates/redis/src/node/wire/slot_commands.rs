@@ -3,6 +3,7 @@
 //! This module prefixes the keys and channels of native commands and the `KEYS` of scripts.
 //! `slot_prelude.lua` does the same for the commands inside scripts.
 
+use std::fmt::NumBuffer;
 use std::sync::Arc;
 
 use redlockd_engine::mutant;
@@ -23,9 +24,9 @@ pub(in crate::node) const ABSENT_KEY: &str = "redlockd:absent";
 ///
 /// The hash tag is the smallest decimal number that hashes to the slot. This is a stored format.
 pub fn slot_prefix(slot: u16) -> String {
-    let mut number = itoa::Buffer::new();
-    let tag =
-        (0..u32::MAX).find(|tag| fred::util::redis_keyslot(number.format(*tag).as_bytes()) == slot);
+    let mut digits = NumBuffer::new();
+    let tag = (0..u32::MAX)
+        .find(|tag| fred::util::redis_keyslot(tag.format_into(&mut digits).as_bytes()) == slot);
     format!("redlockd:{{{}}}:", tag.expect("every slot below 16384 has a hash tag"))
 }
 
@@ -106,8 +107,8 @@ impl SlotCommandRewriter {
                     known.expect("only the node's scripts are sent by hash").1.as_bytes()
                 };
 
-                let mut count = itoa::Buffer::new();
-                let count = count.format(keys.len() + 1).as_bytes();
+                let mut digits = NumBuffer::new();
+                let count = (keys.len() + 1).format_into(&mut digits).as_bytes();
                 self.write(out, &[command, script, count], keys, true, args);
             }
             [b"PUBSUB", b"NUMSUB", channels @ ..] if !mutant!("slot-events-are-broadcast") => {

@@ -597,7 +597,11 @@ mod tests {
         (0..6).for_each(|number| watcher.send(&released(number)));
         (0..4).for_each(|number| assert_eq!(received.try_recv().unwrap(), released(number)));
         watcher.send(&released(6));
-        assert!(matches!(received.try_recv().unwrap(), WatchEvent::Gap(_)), "4 and 5 are missing");
+        std::assert_matches!(
+            received.try_recv().unwrap(),
+            WatchEvent::Gap(_),
+            "4 and 5 are missing"
+        );
         assert_eq!(received.try_recv().unwrap(), WatchEvent::Complete);
         assert_eq!(received.try_recv().unwrap(), released(6));
         watcher.send(&released(7));
@@ -609,7 +613,7 @@ mod tests {
         (0..5).for_each(|number| watcher.send(&released(number)));
         (0..4).for_each(|number| assert_eq!(received.try_recv().unwrap(), released(number)));
         watcher.catch_up();
-        assert!(matches!(received.try_recv().unwrap(), WatchEvent::Gap(_)));
+        std::assert_matches!(received.try_recv().unwrap(), WatchEvent::Gap(_));
         assert!(received.try_recv().is_err());
     }
 
