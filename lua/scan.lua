@@ -75,7 +75,7 @@ local function describe_keys(keys, all, limit)
   return locks
 end
 
--- Splits an argument that `pack` in `node/operation.rs` has encoded.
+-- Splits an argument that `pack` in `node/operation/mod.rs` has encoded.
 local function unpack_keys(packed)
   local keys, at = {}, 1
   while at <= #packed do

@@ -535,8 +535,7 @@ fn orders(batch: &[QueueEntry]) -> Vec<SendPriority> {
     }
 
     let last = batch.iter().zip(&orders).filter(|(_, order)| **order == SendPriority::Last);
-    let in_last: FxHashSet<&str> =
-        last.flat_map(|(entry, _)| entry.op.keys()).map(|key| &**key).collect();
+    let in_last: FxHashSet<&str> = last.map(|(entry, _)| &**entry.op.key()).collect();
     for (entry, order) in batch.iter().zip(&mut orders) {
         if *order == SendPriority::Second && in_last.contains(&**entry.op.key()) {
             *order = SendPriority::Last;

@@ -114,14 +114,26 @@ impl NodeLink {
             {
                 Reply::Unknown(NodeError { kind, may_have_landed })
             }
-            reply => reply,
+            // None of these confirms a lease.
+            Reply::Other(_)
+            | Reply::Absent
+            | Reply::Released { .. }
+            | Reply::Tokens { .. }
+            | Reply::NoBlock { .. }
+            | Reply::Counters { .. }
+            | Reply::Scanned { .. }
+            | Reply::Slots { .. }
+            | Reply::Notes(_)
+            | Reply::Replication(..)
+            | Reply::ReplicaFlag(_)
+            | Reply::Unknown(_) => reply,
         }
     }
 
     /// Fails the operations in `batch` that could extend a stored lease, and removes them.
     pub(super) fn refuse_renewals(&self, batch: &mut Vec<QueueEntry>) {
         let Some(membership) = &self.membership else { return };
-        for entry in batch.extract_if(.., |entry| may_extend_lease(&entry.op)) {
+        for entry in batch.extract_if(.., |entry| entry.op.extends_lease()) {
             let kind = NodeErrorKind::NoVote(membership.vote_status(self.env.now()));
             self.fail_entry(&entry, &kind, false);
         }
@@ -211,17 +223,6 @@ impl NodeLink {
         let why = NodeError { kind: kind.clone(), may_have_landed };
         entry.reply_to.on_reply(self.index, Reply::Unknown(why), None);
     }
-}
-
-fn may_extend_lease(op: &Operation) -> bool {
-    matches!(
-        op,
-        Operation::Renew { .. }
-            | Operation::Adopt { .. }
-            | Operation::CopyLease { .. }
-            | Operation::RenewShared { ttl: Some(_), .. }
-            | Operation::ReplaceShared { ttl: Some(_), .. }
-    )
 }
 
 /// Returns whether the node has no fencing token counters, which it gets when it joins the cluster.

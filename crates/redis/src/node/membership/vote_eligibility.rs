@@ -44,9 +44,7 @@ impl VoteEligibility {
     /// also grant it.
     pub(crate) fn rejection_of(&self, op: &Operation, is_migrating: bool) -> Option<&VoteStatus> {
         if let Err(status) = &self.vote {
-            let needs_vote =
-                op.granted_ttl().is_some() || matches!(op, Operation::RaiseBucket { .. });
-            return if needs_vote { Some(status) } else { None };
+            return op.needs_vote().then_some(status);
         }
 
         let ttl = op.granted_ttl()?;

@@ -350,7 +350,7 @@ impl PipelinePlanner {
         }
 
         let others = ops.iter().filter(|op| !is_plain_set(op));
-        let rest: FxHashSet<&str> = others.flat_map(|op| op.keys()).map(|key| &**key).collect();
+        let rest: FxHashSet<&str> = others.map(|op| &**op.key()).collect();
         // A refused SET is retried after the rest of the batch, so none of the rest may use its
         // key.
         let native = ops.iter().take_while(|op| {

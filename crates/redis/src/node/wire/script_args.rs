@@ -40,9 +40,7 @@ pub(crate) const HEAD_KEYS: [&str; 2] = [RECORD_KEY, BLOCK_KEY];
 pub(in crate::node) fn batch_keys<'a>(
     requests: &'a [ScriptStep<'a>],
 ) -> impl Iterator<Item = &'a str> + Clone {
-    HEAD_KEYS
-        .into_iter()
-        .chain(requests.iter().flat_map(|requests| requests.op().keys()).map(|key| &**key))
+    HEAD_KEYS.into_iter().chain(requests.iter().map(|request| &**request.op().key()))
 }
 
 /// The maximum number of operations in one call to a node.

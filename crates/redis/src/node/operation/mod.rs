@@ -3,7 +3,6 @@
 //! A tombstone records that a lease has ended. A long hold is a lock key that outlives its lease,
 //! and the hold index is the sorted set in which a node lists its long holds.
 
-use std::slice;
 use std::sync::Arc;
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
@@ -15,6 +14,8 @@ use super::operands::NodeTimestamp;
 use super::reserved_keys::{
     BALLOT_KEY, HOLD_INDEX_KEY, RECORD_KEY, REPLICA_FLAG_KEY, TOMBSTONE_KEY,
 };
+
+mod properties;
 
 pub use super::operands::{Key, ReleaseNotification};
 
@@ -475,129 +476,6 @@ impl Operation {
             HoldMode::Exclusive => Self::Check { key, value },
             HoldMode::Shared => Self::RenewShared { key, value, ttl: None },
         }
-    }
-
-    /// Returns the keys that the operation accesses. Batching uses them to preserve the order of
-    /// operations on one key.
-    pub fn keys(&self) -> &[Key] {
-        slice::from_ref(self.key())
-    }
-
-    /// Returns the main Redis key that the operation accesses.
-    pub fn key(&self) -> &Key {
-        match self {
-            Self::Acquire { key, .. }
-            | Self::HandOver { key, .. }
-            | Self::Release { key, .. }
-            | Self::Renew { key, .. }
-            | Self::Adopt { key, .. }
-            | Self::CopyLease { key, .. }
-            | Self::Revoke { key, .. }
-            | Self::EndLease { key, .. }
-            | Self::Repair { key, .. }
-            | Self::AcquireShared { key, .. }
-            | Self::ReleaseShared { key, .. }
-            | Self::RenewShared { key, .. }
-            | Self::RepairShared { key, .. }
-            | Self::ReplaceShared { key, .. }
-            | Self::WriterIntent { key, .. }
-            | Self::Check { key, .. }
-            | Self::Inspect { key }
-            | Self::Scan { key, .. }
-            | Self::Slots { key, .. }
-            | Self::EstimateSlots { key, .. }
-            | Self::WriteNote { key, .. }
-            | Self::WriteMetadata { key, .. }
-            | Self::ReadNotes { key, .. }
-            | Self::Tokens { key, .. }
-            | Self::Record { key, .. }
-            | Self::ReadLocks { key, .. }
-            | Self::Resync { key, .. }
-            | Self::ExtendLocks { key, .. }
-            | Self::Replication { key }
-            | Self::AssignBlock { key, .. }
-            | Self::RaiseBlock { key, .. }
-            | Self::RaiseBucket { key, .. }
-            | Self::ReadCounters { key, .. }
-            | Self::RaiseCounters { key, .. }
-            | Self::AddTombstones { key, .. }
-            | Self::ReadTombstones { key, .. }
-            | Self::TestPermissions { key, .. }
-            | Self::ProbeWrites { key, .. }
-            | Self::Ballot { key, .. }
-            | Self::ReplicaFlag { key, .. }
-            | Self::Identity { key, .. }
-            | Self::ReadHoldIndex { key, .. }
-            | Self::UpdateHoldIndex { key, .. }
-            | Self::WriteHold { key, .. }
-            | Self::ScanHolders { key, .. } => key,
-        }
-    }
-
-    /// Returns the requested TTL if the operation grants or extends a lease.
-    pub(crate) fn granted_ttl(&self) -> Option<Ttl> {
-        match self {
-            Self::Acquire { ttl, .. }
-            | Self::HandOver { ttl, .. }
-            | Self::Renew { ttl, .. }
-            | Self::Adopt { ttl, .. }
-            | Self::CopyLease { ttl, .. }
-            | Self::AcquireShared { ttl, .. } => Some(*ttl),
-            Self::RenewShared { ttl, .. } | Self::ReplaceShared { ttl, .. } => *ttl,
-            _ => None,
-        }
-    }
-
-    /// Returns whether the operation grants a new lease, as opposed to extending or moving one.
-    pub(crate) fn starts_lease(&self) -> bool {
-        matches!(self, Self::Acquire { .. } | Self::AcquireShared { .. } | Self::HandOver { .. })
-    }
-
-    /// Returns whether the operation only releases a lease. Such operations are sent first.
-    pub(crate) fn is_release(&self) -> bool {
-        matches!(self, Self::Release { .. } | Self::ReleaseShared { .. })
-    }
-
-    /// Returns only the lock release in this operation, or `None` if it releases no lock.
-    ///
-    /// Only the release is resent after a lost connection.
-    pub fn release_of(&self) -> Option<Self> {
-        match self {
-            // Resending `EndLease` is safe, because it never holds the lock beyond the lease's expiry.
-            Self::Release { .. } | Self::ReleaseShared { .. } | Self::EndLease { .. } => {
-                Some(self.clone())
-            }
-            Self::HandOver { key, old, wake, .. } => Some(Self::Release {
-                key: key.clone(),
-                value: old.clone(),
-                wake: Some(wake.clone()),
-            }),
-            _ => None,
-        }
-    }
-
-    /// Returns the secret lease values that this operation reads or writes.
-    ///
-    /// When a batch is reordered, a release of one of these values must stay behind this operation.
-    pub(crate) fn ordered_values(&self) -> impl Iterator<Item = &LockValue> {
-        let (one, other) = match self {
-            Self::HandOver { old, new, .. }
-            | Self::Adopt { old, new, .. }
-            | Self::Revoke { old, new, .. }
-            | Self::ReplaceShared { old, new, .. } => (Some(new), Some(old)),
-            Self::EndLease { value, keeper, .. } => (Some(value), Some(keeper)),
-            Self::CopyLease { value, before, .. } => (Some(value), Some(before)),
-            Self::Acquire { value, .. }
-            | Self::Repair { value, .. }
-            | Self::Renew { value, .. }
-            | Self::RaiseBucket { value, .. }
-            | Self::AcquireShared { value, .. }
-            | Self::RenewShared { value, .. }
-            | Self::RepairShared { value, .. }
-            | Self::Check { value, .. } => (Some(value), None),
-            _ => (None, None),
-        };
-        one.into_iter().chain(other)
     }
 
     /// Builds the operation that stores tombstones.
