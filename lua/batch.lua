@@ -9,7 +9,9 @@
 -- ARGV   the run_id from the connection's probe
 --        1 on a lock node, or 2 if that node is opaque (see `node/pipeline/mod.rs`); on the designated
 --        counter's server the connection's replication ID, or 0 if it is unknown
---        for each run of operations of one type: the letter, the count, and each one's arguments
+--        for each run of operations of one type: the name, the count, and each one's arguments.
+--        A named call has the number of its arguments, those, the length of its list, and the
+--        list's items. Its function receives the list as a table, after the arguments.
 -- Reply  the node's TIME (seconds, microseconds)
 --        the record and the ceiling from before the operations (empty if missing, and on the
 --        counter's server)

@@ -44,17 +44,17 @@ reply[3], reply[4] = record, block or ''
 
 local at = 3
 while key < #keys do
-  local letter, count = args[at], tonumber(args[at + 1])
+  local name, count = args[at], tonumber(args[at + 1])
   at = at + 2
 
   -- The fast paths avoid `lazy_init`. They leave errors and rare cases to the operations.
-  if letter == 'T' and count == 1 then
+  if name == 'T' and count == 1 then
     local ok, entry = pcall(take_tokens, keys[key + 1], args[at])
     if ok and entry then
       reply[key + 3] = entry
       at, key, count = at + 1, key + 1, 0
     end
-  elseif letter == 'N' and not dispatch then
+  elseif name == 'N' and not dispatch then
     pcall(renew_matching, at, count)
     local renewed = #reply - 2 - key
     at, key, count = at + 2 * renewed, key + renewed, count - renewed
@@ -62,7 +62,7 @@ while key < #keys do
 
   if count > 0 then
     local run = lazy_init()
-    at = run(letter, at, count)
+    at = run(name, at, count)
   end
   key = key + count
 end

@@ -1,4 +1,4 @@
--- Extends the locks on a node whose clock stepped forward (l).
+-- Extends the locks on a node whose clock stepped forward.
 --
 -- KEYS   the prefix of all lock keys
 -- ARGV   the recovery ID, the extension in ms, the SCAN cursor (0 to start)
@@ -9,12 +9,11 @@
 --
 -- This is a script so that a delayed proxy changes nothing on a voting node. It is safe to repeat.
 
--- luacheck: globals arity operations
+-- luacheck: globals operations
 -- luacheck: read globals call expire_with_last_member hold_entry hold_index_key is_bare_lease
 -- luacheck: read globals is_guard is_joining is_replaceable now read record scan try
 
-arity.l = 3
-operations.l = function(prefix, recovery_id, ms, cursor)
+operations.extend_locks = function(prefix, recovery_id, ms, cursor)
   if not is_joining(recovery_id) then return 0 end
   local max_ttl = tonumber(string.match(record, ' max_ttl_ms=(%d+)') or math.huge)
 

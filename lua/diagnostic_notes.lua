@@ -1,25 +1,23 @@
--- Diagnostic notes that proxies share about waiters and leases: write a listed note (n), write
--- lease metadata (d), and read notes (a). Notes are best effort and never affect a grant.
+-- Diagnostic notes that proxies share about waiters and leases. Notes are best effort and never
+-- affect a grant.
 --
--- KEYS   n, d: the note's key
---        a: unused
--- ARGV   n: the text, the TTL in ms, the key of the index that lists such notes
---        d: the text, the TTL in ms (0: delete it), and for a renewal the lease's metadata key before
---        it (else empty). The text of a deletion can list further metadata keys to delete.
---        a: the keys to read, each preceded by its length and a colon
--- Reply  n, d: 1
---        a: {text, ms, text, ms, ..} with an empty text for a missing note
+-- KEYS   the note's key; unused by delete_notes and read_notes
+-- ARGV   write_listed_note: the text, the TTL in ms, the key of the index that lists such notes
+--        write_note: the text, the TTL in ms, and for a renewal the lease's metadata key before it
+--        (else empty)
+--        delete_notes, read_notes: the list of keys
+-- Reply  read_notes: {text, ms, text, ms, ..} with an empty text for a missing note
+--        the others: 1
 --
--- In lease metadata, the lines after the first give the reason for holding the lock. If d receives
--- only one line, it keeps the stored reason, or copies it from the previous value's metadata.
+-- In lease metadata, the lines after the first give the reason for holding the lock. If write_note
+-- receives only one line, it keeps the stored reason, or copies it from the previous value's metadata.
 --
--- For a renewal, d also stores the TTL under the note's key plus `:renewed`, with the same expiry.
+-- For a renewal, it also stores the TTL under the note's key plus `:renewed`, with the same expiry.
 --
 -- This is a script because another proxy could write between the read and the write. Safe to
 -- repeat.
 
-arity.n = 3
-operations.n = function(key, text, ms, list)
+operations.write_listed_note = function(key, text, ms, list)
   call('SET', key, text, 'PX', ms)
   local notes = {}
   for note in string.gmatch(read(list) or '', '[^\n]+') do
@@ -30,16 +28,7 @@ operations.n = function(key, text, ms, list)
   return 1
 end
 
-arity.d = 3
-operations.d = function(key, line, ms, before)
-  if ms == '0' then
-    local notes = {key}
-    for note in string.gmatch(line, 'redlockd:about:%x+') do
-      notes[#notes + 1] = note
-      notes[#notes + 1] = note .. ':renewed'
-    end
-    return call('DEL', unpack(notes)) and 1
-  end
+operations.write_note = function(key, line, ms, before)
   if not string.find(line, '\n', 1, true) then
     local known = read(key) or before ~= '' and read(before) or ''
     line = line .. (string.match(known, '\n.*') or '')
@@ -51,10 +40,14 @@ operations.d = function(key, line, ms, before)
   return 1
 end
 
-arity.a = 1
-operations.a = function(_, packed)
+operations.delete_notes = function(_, note_keys)
+  if #note_keys > 0 then call('DEL', unpack(note_keys)) end
+  return 1
+end
+
+operations.read_notes = function(_, note_keys)
   local notes = {}
-  for _, key in ipairs(unpack_keys(packed)) do
+  for _, key in ipairs(note_keys) do
     local text = read(key)
     notes[#notes + 1] = text or ''
     notes[#notes + 1] = text and call('PTTL', key) or 0

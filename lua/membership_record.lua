@@ -1,4 +1,4 @@
--- Compares and swaps the node's membership record (M), which holds its own incarnation ID and those
+-- Compares and swaps the node's membership record, which holds its own incarnation ID and those
 -- of the other nodes. A server's first record also gets an eviction baseline. A node that votes again
 -- loses the marker that eviction.lua adds to its hold index.
 --
@@ -12,8 +12,8 @@
 -- The node may vote only with the other nodes' ceiling, so the record stays unchanged if the
 -- ceiling cannot be written. Safe to repeat: the second call finds a different record.
 
-arity.M = 3
-operations.M = function(key, expected, new, given)
+arity.swap_record = 3
+operations.swap_record = function(key, expected, new, given)
   if (read(key) or '') ~= expected then return 0 end
   local function write()
     if given ~= '' then raise_ceiling(given) end

@@ -1,8 +1,8 @@
--- Reads and updates the ballot that decides whether a prefix migration commits or aborts (b).
+-- Reads and updates the ballot that decides whether a prefix migration commits or aborts.
 --
 -- KEYS   the ballot key
--- ARGV   a request of five words: the action, the migration's number, the commit and abort rounds,
---        and the recovery ID (any word outside a recovery)
+-- ARGV   the action, the migration's number, the commit and abort rounds, and the recovery ID (empty
+--        outside a recovery)
 -- Reply  {'number commit abort', ms} after the action, with the time for which this node has been
 --        seen to store the migration's routing table. The number is 0 if there is no ballot.
 --        0 if the node is not recovering under this ID
@@ -17,9 +17,7 @@
 --
 -- This is a script because the write and the read must be atomic. Safe to repeat.
 
-arity.b = 1
-operations.b = function(key, request)
-  local action, number, commit, abort, recovery_id = string.match(request, '^(%a+) (%d+) (%d+) (%d+) (%S+)$')
+operations.update_ballot = function(key, action, number, commit, abort, recovery_id)
   local before = read(key) or '0 0 0 0'
   local own, own_commit, own_abort, since = string.match(before, '^(%d+) (%d+) (%d+) (%d+)$')
   if not own then own, own_commit, own_abort, since = '0', 0, 0, 0 end

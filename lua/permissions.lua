@@ -1,5 +1,5 @@
 -- Tests each command that the scripts run on a key, so that `redlockd check` can name the one that
--- is missing (p).
+-- is missing.
 --
 -- KEYS   a scratch key that no other client uses
 -- ARGV   1 to include the commands of the quorum counter, otherwise 0
@@ -8,8 +8,7 @@
 --
 -- This is a script so that no scratch key is left if the connection fails. Safe to repeat.
 
-arity.p = 1
-operations.p = function(key, has_quorum_counter)
+operations.test_permissions = function(key, has_quorum_counter)
   local function fail(name, problem)
     try('DEL', key)
     error(error_text(problem) .. ' (' .. name .. ' in a script)', 0)

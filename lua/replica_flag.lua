@@ -1,4 +1,4 @@
--- Updates and reads the flag that a replica has followed this server (z). See `old_primary.rs`.
+-- Updates and reads the flag that a replica has followed this server. See `old_primary.rs`.
 --
 -- KEYS   the key of the flag, which holds the run_id of the followed process
 -- ARGV   the action:
@@ -24,8 +24,8 @@ local function update_replica_flag(key, action)
   end
 end
 
-arity.z = 1
-operations.z = function(key, action)
+arity.replica_flag = 1
+operations.replica_flag = function(key, action)
   -- A server that refuses writes must still return its flag.
   pcall(even_if_full, update_replica_flag, key, action)
   return {read(key) or ''}

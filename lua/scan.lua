@@ -1,20 +1,20 @@
--- Reads locks: one page of the keys with a prefix (K), a given list of keys (k), or one page of
--- the holders of a shared lock (m).
+-- Reads locks: one page of the keys with a prefix, a list of keys, or one page of the holders of a
+-- shared lock.
 --
--- KEYS   K: the key prefix
---        k: unused
---        m: the lock key
--- ARGV   K: the SCAN cursor (0 to start), then 1 to list every shared holder or 0 to list only the
---        one that expires last. In place of a cursor, `=` and a list of keys as for k reads those keys.
---        A space and a prefix after the cursor replace the prefix in KEYS.
---        k: the keys, each preceded by its length and a colon
---        m: `@` and the expiry of the last holder on the previous page (0 to start)
+-- KEYS   scan: the key prefix
+--        scan_holders: the lock key
+--        the others: unused
+-- ARGV   scan: the SCAN cursor (0 to start), then 1 to list every shared holder or 0 to list only the
+--        one that expires last
+--        scan_prefix: the key prefix and the SCAN cursor. It lists every shared holder.
+--        read_keys, read_locks: the list of keys. Only read_locks lists every shared holder.
+--        scan_holders: the expiry of the last holder on the previous page (0 to start)
 -- Reply  {next cursor (0 at the end), {key, value, ms, holders, key, value, ms, holders, ..}}
 --        `value` is nil for a key of another type, and long values are truncated. `ms` is the PTTL.
 --        `holders` is the number of shared holders, or 0 for an exclusive lock.
 --
--- K lists only the first page of a large shared lock, which `holders` reveals. Pages of holders are
--- in order of expiry. Expiries only increase, so m misses no holder that stays in the set.
+-- A scan lists only the first page of a large shared lock, which `holders` reveals. Pages of holders are
+-- in order of expiry. Expiries only increase, so scan_holders misses no holder that stays in the set.
 --
 -- As with SCAN, a key that exists throughout is returned at least once, and keys that are created
 -- or deleted meanwhile may be missed.
@@ -24,7 +24,7 @@
 
 -- Keys examined per page. This blocks a server for less than 1 ms even if all of them are locks.
 local key_page_size, holder_page_size = 200, 500
--- Skipping other programs' keys is much cheaper than reading locks. K therefore calls SCAN up to
+-- Skipping other programs' keys is much cheaper than reading locks. A scan therefore calls SCAN up to
 -- `max_scans` times, until it has found `enough_keys`.
 local max_scans, enough_keys = 5, 20
 
@@ -75,21 +75,7 @@ local function describe_keys(keys, all, limit)
   return locks
 end
 
--- Splits an argument that `pack` in `node/operation/mod.rs` has encoded.
-local function unpack_keys(packed)
-  local keys, at = {}, 1
-  while at <= #packed do
-    local colon = string.find(packed, ':', at, true)
-    at = colon + 1 + string.sub(packed, at, colon - 1)
-    keys[#keys + 1] = string.sub(packed, colon + 1, at - 1)
-  end
-  return keys
-end
-
-local function find_keys(prefix, cursor)
-  if string.sub(cursor, 1, 1) == '=' then return '0', unpack_keys(string.sub(cursor, 2)) end
-  local space = string.find(cursor, ' ', 1, true)
-  if space then cursor, prefix = string.sub(cursor, 1, space - 1), string.sub(cursor, space + 1) end
+local function scan_locks(prefix, cursor, all)
   local found = {}
   for _ = 1, max_scans do
     local scanned = scan(prefix, cursor)
@@ -97,22 +83,21 @@ local function find_keys(prefix, cursor)
     for _, key in ipairs(scanned[2]) do found[#found + 1] = key end
     if cursor == '0' or #found >= enough_keys then break end
   end
-  return cursor, found
-end
-
-arity.K = 2
-operations.K = function(prefix, from, all)
-  local cursor, found = find_keys(prefix, from)
   return {cursor, describe_keys(found, all == '1', holder_page_size)}
 end
 
-arity.k = 1
-operations.k = function(_, packed) return {'0', describe_keys(unpack_keys(packed), true, -1)} end
+arity.scan = 2
+operations.scan = scan_locks
 
-arity.m = 1
-operations.m = function(key, cursor)
+operations.scan_prefix = function(_, prefix, cursor) return scan_locks(prefix, cursor, '1') end
+
+operations.read_keys = function(_, lock_keys) return {'0', describe_keys(lock_keys)} end
+
+operations.read_locks = function(_, lock_keys) return {'0', describe_keys(lock_keys, true, -1)} end
+
+operations.scan_holders = function(key, cursor)
   if not last_holder(key) then return {'0', describe_keys({key})} end
   local locks = {}
-  local to = append_holders(locks, key, tonumber(string.sub(cursor, 2)), holder_page_size)
-  return {to and '@' .. to or '0', locks}
+  local to = append_holders(locks, key, tonumber(cursor), holder_page_size)
+  return {to or '0', locks}
 end

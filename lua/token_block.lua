@@ -1,4 +1,4 @@
--- Raises a lock node's token ceiling (C), the end of the designated counter's latest token block.
+-- Raises a lock node's token ceiling, the end of the designated counter's latest token block.
 -- The key stores that number and the run_id of the counter that the block was reserved for.
 --
 -- KEYS   the ceiling key
@@ -14,8 +14,8 @@ local function parse_ceiling(stored)
   return tonumber(string.match(stored, '^(%d+) %S+$')) or -1
 end
 
-arity.C = 2
-operations.C = function(key, new, owner)
+arity.raise_block = 2
+operations.raise_block = function(key, new, owner)
   local stored = read(key) or ''
   if tonumber(new) <= parse_ceiling(stored) then return {stored, -1} end
   call('SET', key, new .. ' ' .. owner)

@@ -103,8 +103,8 @@ end
 
 -- Runs the shared variant of an operation on a downgraded lease. A success is returned as
 -- {value, ms, 1}, so that the proxy learns the lease's mode.
-local function as_downgraded(letter, key, value, ...)
-  local entry = operation_for(letter)(key, value, ...)
+local function as_downgraded(name, key, value, ...)
+  local entry = operation_for(name)(key, value, ...)
   return entry ~= 0 and #entry == 1 and {value, entry[1], 1} or entry
 end
 

@@ -1,4 +1,4 @@
--- Tests the commands that an acquire, a renewal and a release need on this server (y). It changes no
+-- Tests the commands that an acquire, a renewal and a release need on this server. It changes no
 -- data, unless it finds that the node has lost its counters (see quorum_counter.lua).
 --
 -- KEYS   an unused key with the reserved prefix
@@ -22,8 +22,7 @@ local function probe_lease_commands(key)
   call_and_name('ZREM', key, 'test')
 end
 
-arity.y = 2
-operations.y = function(_, key, has_quorum_counter)
+operations.probe_writes = function(_, key, has_quorum_counter)
   -- The expiry is in the past, so no key is left. A full server refuses only a script's first write.
   set_until(key, 1, 1)
   read(key)

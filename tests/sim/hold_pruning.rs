@@ -6,11 +6,12 @@ use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::identity::LeaseForm;
 use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
 use redlockd_redis::node::Operation;
+use redlockd_redis::node::operation::Function;
 use redlockd_redis::node::wire::resp::RespValue;
 use tokio::task::JoinHandle;
 
 use crate::holds::{HOLD, TTL_MS};
-use crate::partial::{is_lease_traffic, ttl};
+use crate::partial::{is_lease_traffic, is_scan, ttl};
 use crate::scripted::{ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::net::OpFilter;
 use crate::world::proxy::LockRequest;
@@ -205,7 +206,7 @@ async fn running_job(stage: ScenarioDriver) {
 }
 
 fn reads_index(op: &Operation) -> bool {
-    matches!(op, Operation::ReadHoldIndex { .. })
+    op.function() == Some(Function::ReadHoldIndex)
 }
 
 /// Releases a hold after its migration has read node 1, and before it reads node 0.
@@ -218,7 +219,7 @@ async fn release_in_flight(stage: ScenarioDriver) {
     // Only proxy 0 can copy holds.
     stage.drop_requests(1, &[0], Some(reads_index));
     stage.require("the migration", stage.start_migration(0, "orders/", EU).await);
-    stage.stall_requests(0, &[0], Some(|op| matches!(op, Operation::Scan { .. })));
+    stage.stall_requests(0, &[0], Some(is_scan));
     stage.wait(3_000).await;
     stage.release(1, &id).await;
     stage.stall_requests(0, &[0], None);
@@ -296,17 +297,12 @@ async fn second_prefix(stage: ScenarioDriver) {
     stage.require_ended(0, &id).await;
 }
 
-fn index_update(op: &Operation) -> Option<&str> {
-    let Operation::UpdateHoldIndex { packed_members, .. } = op else { return None };
-    Some(packed_members)
-}
-
 fn stores_canary(op: &Operation) -> bool {
-    index_update(op).is_some_and(|members| members.ends_with("watch"))
+    op.function() == Some(Function::WatchOverflowMarker)
 }
 
 fn deletes_marker(op: &Operation) -> bool {
-    index_update(op).is_some_and(|members| members.ends_with("clear"))
+    op.function() == Some(Function::ClearOverflowMarker)
 }
 
 /// Delays one `step` of proxy 1's deletion of the marker, while proxy 0 releases a hold that node 2

@@ -10,6 +10,7 @@ use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
 use redlockd_redis::node::Operation;
+use redlockd_redis::node::operation::Function;
 
 use crate::fake_redis::EvictionPolicy;
 use crate::faults::{Fault, SurvivingData};
@@ -18,6 +19,7 @@ use crate::partial::{is_lease_traffic, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::net::NetworkRoute;
 use crate::world::proxy::{CancelSignal, LockRequest};
+use crate::world::redis_host::is_hold_write;
 use crate::world::{EU, WorldConfig};
 
 pub const TTL_MS: u64 = 1_500;
@@ -358,10 +360,7 @@ async fn hold_replaces_a_cancelled_one(stage: ScenarioDriver) {
 /// copies.
 async fn move_and_cancel(stage: &ScenarioDriver, stale: &[usize]) {
     stage.wait_for_voters(0, stage.world.size.nodes).await;
-    let drops_moved_hold = |op: &Operation| {
-        let Operation::WriteHold { action, .. } = op else { return false };
-        action.starts_with("moved")
-    };
+    let drops_moved_hold = |op: &Operation| op.function() == Some(Function::DropMovedHold);
     (0..2).for_each(|proxy| stage.drop_requests(proxy, stale, Some(drops_moved_hold)));
 
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
@@ -389,10 +388,8 @@ async fn hold_moves_and_is_cancelled(stage: ScenarioDriver) {
 async fn guard_of_a_moved_hold(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
     // No repair may replace the guard with a copy.
-    let copies_hold = |op: &Operation| {
-        let Operation::WriteHold { action, .. } = op else { return false };
-        !action.starts_with("moved")
-    };
+    let copies_hold =
+        |op: &Operation| is_hold_write(op) && op.function() != Some(Function::DropMovedHold);
     (0..2).for_each(|proxy| stage.drop_requests(proxy, &[2], Some(copies_hold)));
     let request = LockRequest { hold_for: Some(HOLD), ..stage.request("ann", LOCK, TTL_MS) };
     stage.hold(0, &request).await;
@@ -417,7 +414,7 @@ async fn stale_hold_in_a_destination(stage: ScenarioDriver) {
     let stale = Vec::from_iter(0..=nodes / 2);
     move_and_cancel(&stage, &stale).await;
 
-    let reads_holds = |op: &Operation| matches!(op, Operation::ReadHoldIndex { .. });
+    let reads_holds = |op: &Operation| op.function() == Some(Function::ReadHoldIndex);
     (0..2).for_each(|proxy| {
         stage.drop_requests(proxy, &Vec::from_iter(nodes + 1..=2 * nodes), Some(reads_holds))
     });
@@ -437,7 +434,7 @@ async fn hold_after_the_last_copy(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
 
     // Proxy 1 cannot read the hold index, so only proxy 0 advances the migration.
-    let reads_holds = |op: &Operation| matches!(op, Operation::ReadHoldIndex { .. });
+    let reads_holds = |op: &Operation| op.function() == Some(Function::ReadHoldIndex);
     stage.drop_requests(1, &BOTH_GROUPS, Some(reads_holds));
     stage.stall_requests(
         0,

@@ -10,6 +10,7 @@ use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, MigrationPhase, Ro
 use redlockd_engine::lease::NamePrefix;
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_redis::node::Operation;
+use redlockd_redis::node::operation::{Argument, Function};
 
 use crate::partial::{is_bookkeeping_query, name, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
@@ -229,8 +230,10 @@ async fn token_after_the_freeze(stage: ScenarioDriver) {
     stage.begin().await;
 
     let is_commit = |op: &Operation| {
-        let Operation::Ballot { request, .. } = op else { return false };
-        request.starts_with("merge") && request.ends_with(" 1 0 -")
+        let Some([action, _, commit, abort, _]) = op.arguments_of(Function::UpdateBallot) else {
+            return false;
+        };
+        (action, commit, abort) == (&"merge".into(), &Argument::Number(1), &Argument::Number(0))
     };
     stage.stall_requests(0, &SOURCE, Some(is_commit));
     stage.wait(MAX_TTL_MS - 500).await;

@@ -6,21 +6,19 @@ use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_redis::node::Operation;
+use redlockd_redis::node::operation::Function;
 
 use crate::scripted::ScenarioDriver;
 use crate::world::client::{Client, Outcome};
 use crate::world::net::OpFilter;
 use crate::world::proxy::LockRequest;
+use crate::world::redis_host::is_resync_write;
 
 /// Selects the operations on locks and tombstones, but not membership traffic or resync reads.
 pub fn is_lease_traffic(op: &Operation) -> bool {
-    let is_resync = matches!(
-        op,
-        Operation::Scan { .. }
-            | Operation::ScanHolders { .. }
-            | Operation::ReadLocks { .. }
-            | Operation::Resync { .. }
-    );
+    let is_resync = is_scan(op)
+        || is_resync_write(op)
+        || matches!(op.function(), Some(Function::ScanHolders | Function::ReadLocks));
     let is_write = !is_resync && !is_bookkeeping_query(op);
     is_write && (op.key().starts_with("lock:") || &**op.key() == "redlockd:ended")
 }
@@ -28,15 +26,23 @@ pub fn is_lease_traffic(op: &Operation) -> bool {
 /// Selects migration ballots, identity checks, replica flags, and reads of notes, tombstones and
 /// the hold index.
 pub fn is_bookkeeping_query(op: &Operation) -> bool {
-    matches!(
-        op,
-        Operation::Ballot { .. }
-            | Operation::Identity { .. }
-            | Operation::ReplicaFlag { .. }
-            | Operation::ReadNotes { .. }
-            | Operation::ReadTombstones { .. }
-            | Operation::ReadHoldIndex { .. }
-    )
+    matches!(op, Operation::ReplicaFlag { .. })
+        || matches!(
+            op.function(),
+            Some(
+                Function::UpdateBallot
+                    | Function::UpdateIdentity
+                    | Function::ReadNotes
+                    | Function::ReadTombstones
+                    | Function::ReadHoldIndex
+            )
+        )
+}
+
+/// Selects scans of a prefix, and reads of several keys with one holder each.
+pub fn is_scan(op: &Operation) -> bool {
+    matches!(op, Operation::Scan { .. })
+        || matches!(op.function(), Some(Function::ScanPrefix | Function::ReadKeys))
 }
 
 pub fn ttl(ms: u64) -> Ttl {

@@ -5,6 +5,7 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
+use redlockd_redis::node::calls::notes;
 use redlockd_engine::fencing::token_range;
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::voting::reply::Reply;
@@ -52,7 +53,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         Operation::Tokens { key: key(), count: 1 },
         Operation::ReadCounters { key: key(), from: "0".into() },
         Operation::Slots { key: key(), slots: 3, request: "".into() },
-        Operation::ReadNotes { key: key(), keys: "".into() },
+        notes::read(&[key()]).into(),
         Operation::Scan { key: key(), from: "0".into(), all: false },
     ]
 });

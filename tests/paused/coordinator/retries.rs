@@ -43,7 +43,7 @@ async fn a_retry_without_a_quorum_fails_and_does_not_flood_the_remaining_node() 
     let searches = |world: &TestCluster| {
         let search = Operation::Slots { key: "".into(), slots: 1, request: "".into() };
         let kinds = world.nodes[2].with(|state| state.operations.clone());
-        kinds.into_iter().filter(|kind| *kind == discriminant(&search)).count()
+        kinds.into_iter().filter(|kind| *kind == kind_of(&search)).count()
     };
 
     let failure = world.acquire(attempt(2, 30, 1)).await.err().unwrap();

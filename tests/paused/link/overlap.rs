@@ -1,6 +1,7 @@
 //! Tests of batches that overlap on the connection to a distant server.
 
 use redlockd_engine::membership::MembershipRecordChange;
+use redlockd_redis::node::calls::{notes, writer_intent};
 use redlockd_redis::node::reserved_keys::RECORD_KEY;
 
 use super::*;
@@ -110,11 +111,8 @@ async fn a_tombstone_overlaps_with_acquires_but_not_with_a_repair() {
 #[tokio::test(start_paused = true)]
 async fn a_renewals_metadata_overlaps_with_other_locks_unless_it_reads_another_key() {
     let mut fixture = distant().await;
-    let metadata = |key: &str, before: &str| Operation::WriteMetadata {
-        key: key.into(),
-        line: "line".into(),
-        ms: 1_000,
-        before: Some(before.into()),
+    let metadata = |key: &str, before: &str| {
+        notes::renew(key.into(), "line".into(), 1_000, before.into()).into()
     };
     let (_, _renewal) = fixture.send_now(metadata("about:1", "about:1")).await;
     let (_, acquire) = fixture.send_now(set(1)).await;
@@ -129,7 +127,7 @@ async fn a_renewals_metadata_overlaps_with_other_locks_unless_it_reads_another_k
 async fn reads_of_notes_and_of_semaphore_slots_delay_no_acquire() {
     let key = || "lock:1".into();
     for read in [
-        Operation::ReadNotes { key: key(), keys: "6:lock:1".into() },
+        notes::read(&[key()]).into(),
         Operation::Slots { key: key(), slots: 2, request: "".into() },
         Operation::EstimateSlots { key: key(), slots: 2, request: "".into() },
     ] {
@@ -143,8 +141,8 @@ async fn reads_of_notes_and_of_semaphore_slots_delay_no_acquire() {
 async fn markers_notes_and_searches_for_an_earlier_attempt_wait_only_for_their_own_key() {
     let key = || "lock:1".into();
     for op in [
-        Operation::WriterIntent { key: key(), waiter_id: "w".into(), waited_ms: 0, ms: 1 },
-        Operation::WriteNote { key: key(), text: "".into(), ms: 1, list: "index".into() },
+        writer_intent::set(key(), "w".into(), 0, 1).into(),
+        notes::write_listed(key(), "".into(), 1, "index".into()).into(),
         Operation::Slots { key: key(), slots: 1, request: "r".into() },
     ] {
         let mut fixture = distant().await;

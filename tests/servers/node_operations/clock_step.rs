@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use redlockd_engine::recovery::resync_writes::ResyncOp;
+use redlockd_redis::node::calls::{FIRST_PAGE, holds, recovery};
 
 use super::shared_locks::assert_shared;
 use super::*;
@@ -16,16 +17,11 @@ fn mark_recovering(node: &mut NodeUnderTest) {
 }
 
 fn extension(recovery_id: &str, from: Arc<str>) -> Operation {
-    Operation::ExtendLocks {
-        key: "lock:".into(),
-        recovery_id: recovery_id.into(),
-        ms: STEP_MS,
-        from,
-    }
+    recovery::extend_locks("lock:".into(), recovery_id.into(), STEP_MS, from).into()
 }
 
 async fn extend_all_locks(node: &mut NodeUnderTest) {
-    let mut from = Arc::from("0");
+    let mut from = Arc::from(FIRST_PAGE);
     loop {
         match node.one(extension("m", from)).await {
             Reply::Scanned { next, .. } if &*next == "0" => return,
@@ -66,12 +62,7 @@ async fn extensions_by_many_proxies_stop_at_the_maximum_ttl() {
         mark_recovering(node);
         node.one(acquire("lock:exclusive", &value(1), ttl(HALF_MS))).await;
         let resync_op = ResyncOp::Share(value(1).as_str().into(), HALF_MS);
-        node.one(Operation::Resync {
-            key: "lock:shared".into(),
-            recovery_id: "m".into(),
-            resync_op,
-        })
-        .await;
+        node.one(recovery::resync("lock:shared".into(), "m".into(), resync_op).into()).await;
 
         for _ in 0..5 {
             extend_all_locks(node).await;
@@ -88,12 +79,7 @@ async fn a_long_hold_is_extended_beyond_the_maximum_ttl() {
     on_every_node(async |node| {
         mark_recovering(node);
         node.one(acquire("lock:a", &value(1), LONG)).await;
-        let hold = Operation::WriteHold {
-            key: "lock:a".into(),
-            action: "extend".into(),
-            value: value(1).as_str().into(),
-            ms: LONG_MS,
-        };
+        let hold = holds::extend("lock:a".into(), &value(1), LONG_MS).into();
         assert_eq!(node.one(hold).await, Reply::Yes);
 
         extend_all_locks(node).await;
@@ -126,8 +112,7 @@ async fn a_guard_is_extended_beyond_the_maximum_ttl() {
     on_every_node(async |node| {
         mark_recovering(node);
         let resync_op = ResyncOp::Hold(GUARD.into(), LONG_MS);
-        node.one(Operation::Resync { key: "lock:a".into(), recovery_id: "m".into(), resync_op })
-            .await;
+        node.one(recovery::resync("lock:a".into(), "m".into(), resync_op).into()).await;
 
         extend_all_locks(node).await;
 

@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use redlockd_engine::lease::identity::LeaseForm;
 use redlockd_engine::recovery::resync_writes::ResyncOp;
+use redlockd_redis::node::calls::{FIRST_PAGE, holds, recovery};
+use redlockd_redis::node::operation::CopyPrecondition;
 use redlockd_redis::node::reserved_keys::RECORD_KEY;
 
+use super::holds::copy_hold;
 use super::resync::RECOVERING;
 use super::shared_locks::release_shared;
 use super::*;
@@ -21,18 +24,17 @@ fn hold() -> LockValue {
     request_value(1, 1, 1)
 }
 
-fn write_hold(key: &str, action: &str, value: &LockValue, ms: u64) -> Operation {
-    let value = value.as_str().into();
-    Operation::WriteHold { key: key.into(), action: action.into(), value, ms }
+fn delete_hold(value: &LockValue) -> Operation {
+    holds::delete(KEY.into(), value.as_str().into()).into()
 }
 
 /// Returns the operations that create a hold of `LONG_MS`.
 fn create(key: &str) -> [Operation; 2] {
-    [acquire(key, &hold(), ttl(SLACK_MS)), write_hold(key, "extend", &hold(), LONG_MS)]
+    [acquire(key, &hold(), ttl(SLACK_MS)), holds::extend(key.into(), &hold(), LONG_MS).into()]
 }
 
 fn resync(resync_op: ResyncOp) -> Operation {
-    Operation::Resync { key: KEY.into(), recovery_id: "m".into(), resync_op }
+    recovery::resync(KEY.into(), "m".into(), resync_op).into()
 }
 
 fn enable_eviction(node: &mut NodeUnderTest) {
@@ -48,9 +50,7 @@ async fn reset(node: &mut NodeUnderTest) {
 
 /// Returns the sorted members of the hold index, each with its TTL in milliseconds.
 async fn members(node: &NodeUnderTest) -> Vec<(Arc<str>, u64)> {
-    let reply = node.one(Operation::read_hold_index("0".into())).await;
-    let Reply::Notes(mut page) = reply else { panic!("{reply:?}") };
-    page.pop();
+    let mut page = node.send(holds::read_index(FIRST_PAGE.into())).await.members;
     page.sort();
     page
 }
@@ -65,9 +65,7 @@ async fn every_operation_that_ends_or_shortens_a_hold_marks_it_on_a_server_that_
     let (hold, other) = (hold(), request_value(2, 1, 1));
     let released = hold.in_form(LeaseForm::MinimumHold);
     let text = |value: &LockValue| Arc::<str>::from(value.as_str());
-    let copy = |condition: &str, max_ms: u64, value: &LockValue, ms| {
-        write_hold(KEY, &format!("{condition} {max_ms} {}", hold.as_str()), value, ms)
-    };
+    let recovering = CopyPrecondition::Recovering("m".into());
     let wake = Some(ReleaseNotification { sender: "me".into() });
 
     let cases = [
@@ -77,13 +75,13 @@ async fn every_operation_that_ends_or_shortens_a_hold_marks_it_on_a_server_that_
         ("hx", handover(KEY, &hold, &other, LONG)),
         ("hx", acquire(KEY, &request_value(1, 2, 1), LONG)),
         ("hx", end_lease(KEY, &hold, &released, 0)),
-        ("hx", write_hold(KEY, "drop", &hold, 0)),
+        ("hx", delete_hold(&hold)),
         ("hx", resync(ResyncOp::Drop(text(&hold)))),
         ("hx", resync(ResyncOp::Hold(text(&other), HALF_MS))),
         ("hx", resync(ResyncOp::Share(text(&other), HALF_MS))),
-        ("hhx", copy("joining=m", 0, &other, LONG_MS)),
+        ("hhx", copy_hold(&recovering, &hold, &other, LONG_MS, None)),
         ("hxy", end_lease(KEY, &hold, &released, HALF_MS)),
-        ("hxy", copy("restore", HALF_MS, &released, HALF_MS)),
+        ("hxy", copy_hold(&CopyPrecondition::Always, &hold, &released, HALF_MS, Some(HALF_MS))),
         ("hxy", resync(ResyncOp::Hold(text(&released), HALF_MS))),
         ("h", release(KEY, &other)),
         ("h", end_lease(KEY, &hold, &released, LONG_MS)),
@@ -151,7 +149,7 @@ async fn a_hold_is_marked_in_the_call_that_creates_it_and_on_a_full_server() {
 #[tokio::test]
 async fn the_marks_of_a_hold_end_with_its_entry_or_when_its_time_is_restored() {
     let released = hold().in_form(LeaseForm::MinimumHold);
-    let lengthen = write_hold(KEY, &format!("restore 0 {}", released.as_str()), &released, LONG_MS);
+    let lengthen = copy_hold(&CopyPrecondition::Always, &released, &released, LONG_MS, None);
 
     on_every_node(async |node| {
         enable_eviction(node);
@@ -163,9 +161,9 @@ async fn the_marks_of_a_hold_end_with_its_entry_or_when_its_time_is_restored() {
         for (expected, op) in [
             ("h", lengthen.clone()),
             ("h", resync(ResyncOp::Hold(released.as_str().into(), LONG_MS))),
-            ("hx", write_hold(KEY, "drop", &released, 0)),
-            ("", Operation::update_hold_index(&[(entry.clone(), 0)])),
-            ("", Operation::drop_moved_hold(KEY.into(), entry.clone(), 7)),
+            ("hx", delete_hold(&released)),
+            ("", holds::update_index(&[(entry.clone(), 0)]).into()),
+            ("", holds::delete_moved(KEY.into(), entry.clone(), 7).into()),
         ] {
             reset(node).await;
             node.one(end_lease(KEY, &hold(), &released, HALF_MS)).await;

@@ -1,6 +1,9 @@
 //! The writes of long holds on a recovering node, and the expiry of the hold index.
 
 use redlockd_engine::membership::MembershipRecordChange;
+use redlockd_engine::operations::long_hold::HoldWrite;
+use redlockd_redis::node::calls::{FIRST_PAGE, WriteOutcome, holds};
+use redlockd_redis::node::operation::CopyPrecondition;
 use redlockd_redis::node::reserved_keys::RECORD_KEY;
 use redlockd_redis::node::wire::resp::RespValue;
 
@@ -10,9 +13,21 @@ use super::*;
 const KEY: &str = "lock:a";
 const HOLD_INDEX_KEY: &str = "redlockd:holds";
 
-fn write_hold(action: &str, hold: &LockValue) -> Operation {
-    let value = hold.as_str().into();
-    Operation::WriteHold { key: KEY.into(), action: action.into(), value, ms: LONG_MS }
+/// Returns the operation that replaces `old` with `hold`, on a node that meets `precondition`.
+pub fn copy_hold(
+    precondition: &CopyPrecondition,
+    old: &LockValue,
+    hold: &LockValue,
+    min_ms: u64,
+    max_ms: Option<u64>,
+) -> Operation {
+    let replaces = Some(old.as_str().into());
+    let write = HoldWrite { value: hold.clone(), replaces, min_ms, max_ms, may_be_released: false };
+    holds::copy(KEY.into(), &write, precondition).into()
+}
+
+fn extend_hold(hold: &LockValue) -> Operation {
+    holds::extend(KEY.into(), hold, LONG_MS).into()
 }
 
 fn run(node: &mut NodeUnderTest, command: &str) -> i64 {
@@ -26,28 +41,29 @@ async fn a_hold_replaces_other_leases_only_on_a_recovering_node() {
     on_every_node(async |node| {
         node.control.put(RECORD_KEY, RECOVERING, None);
         let [hold, read, refused] = [1, 2, 3].map(|request| request_value(request, 1, 1));
-        let copy = |condition, old: &LockValue| {
-            write_hold(&format!("{condition} 0 {}", old.as_str()), &hold)
-        };
+        let (always, recovering) =
+            (CopyPrecondition::Always, CopyPrecondition::Recovering("m".into()));
+        let copy =
+            |precondition, old: &LockValue| copy_hold(precondition, old, &hold, LONG_MS, None);
         let put = |node: &mut NodeUnderTest, value: &LockValue| {
             node.control.put(KEY, value.as_str().as_bytes(), Some(HALF_MS));
         };
 
         put(node, &refused);
-        assert_other_lease(&node.one(copy("restore", &read)).await, &refused, Some(HALF_MS));
-        assert_other_lease(&node.one(copy("joining=m", &hold)).await, &refused, Some(HALF_MS));
-        assert_eq!(node.one(copy("joining=m", &read)).await, Reply::Yes);
+        assert_other_lease(&node.one(copy(&always, &read)).await, &refused, Some(HALF_MS));
+        assert_other_lease(&node.one(copy(&recovering, &hold)).await, &refused, Some(HALF_MS));
+        assert_eq!(node.one(copy(&recovering, &read)).await, Reply::Yes);
         assert_held(&node.one(check(KEY, &hold)).await, Some(LONG_MS));
 
         node.one(release(KEY, &hold)).await;
-        assert_eq!(node.one(copy("joining=m", &read)).await, Reply::Yes);
+        assert_eq!(node.one(copy(&recovering, &read)).await, Reply::Yes);
 
         let adopted = hold.adopted(AcquireAttemptId { request: 9, attempt: 1, try_number: 1 });
         put(node, &adopted);
-        assert_other_lease(&node.one(copy("joining=m", &read)).await, &adopted, Some(HALF_MS));
+        assert_other_lease(&node.one(copy(&recovering, &read)).await, &adopted, Some(HALF_MS));
 
         node.control.put(KEY, b"five failed logins", None);
-        let reply = node.one(copy("joining=m", &read)).await;
+        let reply = node.one(copy(&recovering, &read)).await;
         assert_other_value(&reply, Some(b"five failed logins"), None);
     })
     .await;
@@ -58,7 +74,7 @@ async fn the_hold_index_keeps_the_eviction_marker_until_the_node_votes_again() {
     on_every_node(async |node| {
         let hold = request_value(1, 1, 1);
         node.one(acquire(KEY, &hold, LONG)).await;
-        node.one(write_hold("extend", &hold)).await;
+        node.one(extend_hold(&hold)).await;
         run(node, &format!("'ZADD', '{HOLD_INDEX_KEY}', '9000000000000', 'evicted'"));
 
         // A Sentinel failover also invalidates the record with `evicted`, but must add no marker.
@@ -92,11 +108,10 @@ async fn the_hold_index_keeps_the_eviction_marker_until_the_node_votes_again() {
 async fn the_hold_index_has_no_ttl_and_loses_its_expired_members() {
     on_every_node(async |node| {
         let ttl_of_index = format!("'PTTL', '{HOLD_INDEX_KEY}'");
-        let read_index =
-            || Operation::ReadHoldIndex { key: HOLD_INDEX_KEY.into(), cursor: "0".into() };
+        let read_index = || holds::read_index(FIRST_PAGE.into()).into();
         let hold = request_value(1, 1, 1);
         node.one(acquire(KEY, &hold, LONG)).await;
-        assert_eq!(node.one(write_hold("extend", &hold)).await, Reply::Yes);
+        assert_eq!(node.one(extend_hold(&hold)).await, Reply::Yes);
         assert_eq!(run(node, &ttl_of_index), -1);
 
         // Version 0.1.9 sets a TTL.
@@ -117,7 +132,7 @@ async fn the_hold_index_has_no_ttl_and_loses_its_expired_members() {
 async fn the_deletion_of_a_moved_hold_includes_its_guard_but_no_other_lease() {
     on_every_node(async |node| {
         let guard = b"blocked:0123456789abcdef0123456789abcdef";
-        let drop_moved = |table| Operation::drop_moved_hold(KEY.into(), "h0".into(), table);
+        let drop_moved = |table| holds::delete_moved(KEY.into(), "h0".into(), table).into();
         node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=7;a>eu nodes=a", None);
 
         node.control.put(KEY, guard, Some(LONG_MS));
@@ -130,6 +145,43 @@ async fn the_deletion_of_a_moved_hold_includes_its_guard_but_no_other_lease() {
         node.one(acquire(KEY, &lease, LONG)).await;
         assert_eq!(node.one(drop_moved(7)).await, Reply::Yes);
         assert_held(&node.one(check(KEY, &lease)).await, Some(LONG_MS));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn only_a_guard_that_outlasts_the_limit_is_deleted() {
+    on_every_node(async |node| {
+        let guard = b"blocked:0123456789abcdef0123456789abcdef";
+        let delete_guard = |ms| holds::delete_guard(KEY.into(), ms);
+
+        node.control.put(KEY, guard, Some(HALF_MS));
+        assert_eq!(node.send(delete_guard(LONG_MS)).await, WriteOutcome::Skipped);
+        assert_eq!(node.send(delete_guard(1)).await, WriteOutcome::Applied);
+        assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);
+
+        node.one(acquire(KEY, &request_value(1, 1, 1), LONG)).await;
+        assert_eq!(node.send(delete_guard(1)).await, WriteOutcome::Skipped);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_overflow_marker_is_cleared_only_if_no_pruning_has_removed_the_canary() {
+    on_every_node(async |node| {
+        let prune = || holds::update_index(&[("overflow".into(), LONG_MS)]);
+        let read_index = || holds::read_index(FIRST_PAGE.into());
+
+        node.send(prune()).await;
+        node.send(holds::watch_overflow_marker("canary:1".into())).await;
+        node.send(prune()).await;
+        node.send(holds::clear_overflow_marker("canary:1".into())).await;
+        assert_eq!(&*node.send(read_index()).await.members[0].0, "overflow");
+
+        node.send(holds::watch_overflow_marker("canary:2".into())).await;
+        node.send(holds::clear_overflow_marker("canary:2".into())).await;
+        let page = node.send(read_index()).await;
+        assert_eq!((page.members, page.next), (Vec::new(), None));
     })
     .await;
 }

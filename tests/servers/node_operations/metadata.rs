@@ -4,32 +4,25 @@ use std::sync::Arc;
 
 use redlockd_engine::voting::reply::Reply;
 use redlockd_redis::node::Operation;
-use redlockd_redis::node::operation::pack;
+use redlockd_redis::node::calls::notes;
 
 use super::*;
 
 fn write_report(key: &str, text: &str) -> Operation {
-    Operation::WriteNote {
-        key: key.into(),
-        text: text.into(),
-        ms: HALF_MS,
-        list: "redlockd:waits".into(),
-    }
+    notes::write_listed(key.into(), text.into(), HALF_MS, "redlockd:waits".into()).into()
 }
 
 fn write_metadata(line: &str, before: Option<&str>) -> Operation {
-    Operation::WriteMetadata {
-        key: format!("about:{}", &line[..1]).into(),
-        line: line.into(),
-        ms: HALF_MS,
-        before: before.map(Into::into),
+    let key = format!("about:{}", &line[..1]).into();
+    match before {
+        None => notes::write(key, line.into(), HALF_MS).into(),
+        Some(before) => notes::renew(key, line.into(), HALF_MS, before.into()).into(),
     }
 }
 
 async fn read(node: &mut NodeUnderTest, keys: &[&str]) -> Vec<String> {
     let keys: Vec<Arc<str>> = keys.iter().map(|key| Arc::from(*key)).collect();
-    let reply = node.one(Operation::ReadNotes { key: keys[0].clone(), keys: pack(&keys) }).await;
-    let Reply::Notes(notes) = reply else { panic!("{reply:?}") };
+    let notes = node.send(notes::read(&keys)).await;
 
     notes
         .iter()
@@ -50,15 +43,8 @@ async fn queue_reports_are_listed_until_they_expire() {
         assert_eq!(read(node, &list).await, ["w:2\nw:1"]);
         assert_eq!(read(node, &["w:1", "w:0", "w:2"]).await, ["again\n", "", "x"]);
 
-        let short_lived = Operation::WriteNote {
-            key: "w:2".into(),
-            text: "z".into(),
-            ms: 1,
-            list: list[0].into(),
-        };
-        node.one(short_lived).await;
-        let key: Arc<str> = "w:2".into();
-        let read_report = Operation::ReadNotes { keys: pack([&key]), key };
+        node.send(notes::write_listed("w:2".into(), "z".into(), 1, list[0].into())).await;
+        let read_report = notes::read(&["w:2".into()]).into();
         node.until(read_report, &Reply::Notes(vec![("".into(), 0)])).await;
 
         node.one(write_report("w:3", "y")).await;
@@ -81,6 +67,21 @@ async fn a_leases_reason_survives_metadata_rewrites_and_adoption() {
             read(node, &["about:a:renewed", "about:b:renewed"]).await,
             [String::new(), HALF_MS.to_string()]
         );
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_deletion_removes_only_the_given_notes() {
+    on_every_node(async |node| {
+        for line in ["a", "b", "c"] {
+            node.one(write_metadata(line, None)).await;
+        }
+
+        node.send(notes::delete(&[])).await;
+        node.send(notes::delete(&["about:a".into(), "about:c".into()])).await;
+
+        assert_eq!(read(node, &["about:a", "about:b", "about:c"]).await, ["", "b", ""]);
     })
     .await;
 }

@@ -3,6 +3,7 @@
 //! Each test runs on the in-memory server and on real servers, which keeps the simulation accurate.
 //! By default, the real servers are the system's Redis and the oldest and newest supported
 //! versions. `CONTRACT=all` (`make prove-matrix`) adds the remaining versions.
+mod ballot;
 mod batch_cost;
 mod calls;
 mod clock_step;

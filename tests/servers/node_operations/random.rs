@@ -14,7 +14,8 @@ use redlockd_redis::node::wire::script_args::MAX_BATCH;
 use super::node_under_test::{ServerControl, StoredKey};
 use super::operations::{BLOCK, assign_block};
 use super::shared_locks::{
-    acquire_shared, release_shared, renew_shared, repair_shared, replace_shared, writer_intent,
+    acquire_shared, clear_writer_intent, release_shared, renew_shared, repair_shared,
+    replace_shared, writer_intent,
 };
 use super::*;
 
@@ -107,12 +108,8 @@ impl OpGenerator {
             4 => renew_shared(key, value, self.one_in(2).then(|| ttl(ttl_ms))),
             5 => repair_shared(key, value, now.plus_millis(ttl_ms)),
             6 => replace_shared(key, value, &self.value(), self.one_in(2).then(|| ttl(ttl_ms))),
-            _ => writer_intent(
-                key,
-                "somebody",
-                STEP_MS + STEP_MS / 2,
-                if self.one_in(2) { 0 } else { ttl_ms },
-            ),
+            _ if self.one_in(2) => clear_writer_intent(key, "somebody"),
+            _ => writer_intent(key, "somebody", STEP_MS + STEP_MS / 2, ttl_ms),
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use redlockd_engine::voting::reply::{Reply, StoredLock};
 use redlockd_redis::node::Operation;
-use redlockd_redis::node::operation::pack;
+use redlockd_redis::node::calls::locks;
 
 use super::*;
 
@@ -120,10 +120,10 @@ async fn a_scan_skips_other_keys_in_larger_steps_and_can_read_given_keys() {
         assert_eq!(locks.len(), 2);
         assert_eq!(pages, 2);
 
-        let keys = pack(&["lock:b", "lock:gone"].map(Arc::from));
+        let keys = ["lock:b", "lock:gone"].map(Arc::from);
         let locks = vec![("lock:b".into(), locks["lock:b"].clone())];
         assert_eq!(
-            node.one(scan("lock:", format!("={keys}").into())).await,
+            node.one(locks::read_keys("lock:".into(), &keys).into()).await,
             Reply::Scanned { next: "0".into(), locks }
         );
     })
@@ -139,8 +139,7 @@ async fn a_multi_key_read_returns_the_requested_locks() {
         node.control.put_list("lock:list");
         node.control.put("lock:other", b"x", None);
 
-        let read_locks =
-            |keys: &[Arc<str>]| Operation::ReadLocks { key: "lock:".into(), keys: pack(keys) };
+        let read_locks = |keys: &[Arc<str>]| locks::read_locks("lock:".into(), keys).into();
         let Reply::Scanned { next, locks } = node.one(read_locks(&keys)).await else {
             panic!("it is no scan")
         };

@@ -4,6 +4,7 @@
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::recovery::resync_writes::ResyncOp;
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::calls::{self, recovery};
 use redlockd_redis::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 
 use super::*;
@@ -32,7 +33,11 @@ pub fn replace_shared(key: &str, old: &LockValue, new: &LockValue, ttl: Option<T
 }
 
 pub fn writer_intent(key: &str, waiter_id: &str, waited_ms: u64, ms: u64) -> Operation {
-    Operation::WriterIntent { key: key.into(), waiter_id: waiter_id.into(), waited_ms, ms }
+    calls::writer_intent::set(key.into(), waiter_id.into(), waited_ms, ms).into()
+}
+
+pub fn clear_writer_intent(key: &str, waiter_id: &str) -> Operation {
+    calls::writer_intent::clear(key.into(), waiter_id.into()).into()
 }
 
 /// Asserts that the lock has `holders` shared holders and expires in about `left_ms`.
@@ -232,10 +237,10 @@ async fn a_writer_intent_blocks_only_newer_requests() {
         assert_held(&node.one(renew_shared(KEY, &value(1), Some(LONG))).await, Some(LONG_MS));
 
         assert_eq!(node.one(writer_intent(KEY, "younger", 1_000, LONG_MS)).await, Reply::Absent);
-        assert_eq!(node.one(writer_intent(KEY, "younger", 0, 0)).await, Reply::Absent);
+        assert_eq!(node.one(clear_writer_intent(KEY, "younger")).await, Reply::Absent);
 
         assert_eq!(node.one(writer_intent(KEY, "older", 5_000_000, LONG_MS)).await, Reply::Yes);
-        assert_eq!(node.one(writer_intent(KEY, "older", 0, 0)).await, Reply::Yes);
+        assert_eq!(node.one(clear_writer_intent(KEY, "older")).await, Reply::Yes);
         assert_eq!(node.one(acquire_shared(KEY, &value(2), LONG, 0)).await, Reply::Yes);
 
         node.one(writer_intent(KEY, "gone", 0, 10)).await;
@@ -278,8 +283,7 @@ async fn a_shared_acquire_increments_the_bucket() {
 async fn a_resync_copies_every_shared_holder() {
     on_every_node(async |node| {
         let text = |value: &LockValue| value.as_str().into();
-        let resync =
-            |resync_op| Operation::Resync { key: KEY.into(), recovery_id: "m1".into(), resync_op };
+        let resync = |resync_op| recovery::resync(KEY.into(), "m1".into(), resync_op).into();
         let [ann, bob, exclusive] = [1, 2, 3].map(|request| request_value(request, 1, 1));
 
         assert_eq!(
@@ -303,12 +307,8 @@ async fn a_resync_copies_every_shared_holder() {
         assert_eq!(node.one(resync(ResyncOp::Unshare(text(&ann)))).await, Reply::Yes);
         assert_shared(&node.one(inspect(KEY)).await, 1, QUARTER_MS);
 
-        let extend = Operation::ExtendLocks {
-            key: "lock:".into(),
-            recovery_id: "m1".into(),
-            ms: QUARTER_MS,
-            from: "0".into(),
-        };
+        let extend =
+            recovery::extend_locks("lock:".into(), "m1".into(), QUARTER_MS, "0".into()).into();
         node.one(extend).await;
         assert_shared(&node.one(inspect(KEY)).await, 1, HALF_MS);
         assert_held(&node.one(renew_shared(KEY, &bob, None)).await, Some(HALF_MS));

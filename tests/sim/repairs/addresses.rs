@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlockd_engine::nodes::node_identity::DataLossPolicy::{self, Resume, Wait};
-use redlockd_redis::node::Operation;
+use redlockd_redis::node::operation::Function;
 
 use super::{HEAL_TIMEOUT, scenario};
 use crate::availability::require_all_votes;
@@ -171,9 +171,8 @@ async fn swap_records_in_use(stage: ScenarioDriver) {
 
 /// Swaps two DNS answers for good. The first server to be renamed is the other node's previous one.
 async fn rename_servers(stage: ScenarioDriver) {
-    let is_rename: OpFilter = |op| match op {
-        Operation::Identity { packed_update, .. } => packed_update.contains("rename"),
-        _ => false,
+    let is_rename: OpFilter = |op| {
+        op.arguments_of(Function::UpdateIdentity).is_some_and(|all| all.contains(&"rename".into()))
     };
     recover_two_servers(&stage).await;
     let first_name = stage.identity_at(0).node;

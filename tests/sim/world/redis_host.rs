@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use redlockd_engine::lease::identity::{LeaseForm, LeaseIdentity};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::nodes::node_identity::{DataLossPolicy, NodeIdentity};
+use redlockd_redis::node::operation::Function;
 use redlockd_redis::node::reserved_keys::{COUNTERS_KEY, RECORD_KEY};
 use redlockd_redis::node::wire::resp::{RespReply, RespValue};
 use redlockd_redis::node::{NodeTimestamp, Operation};
@@ -251,7 +252,7 @@ pub fn execute(
                 if is_revocation(batch, &key, &value) {
                     state.revoked.insert(lease_of(&value).to_owned());
                 }
-                let resynced = is_resync_write(batch, &key)
+                let resynced = resyncs_key(batch, &key)
                     .then_some("was copied by a resync while it was released elsewhere");
                 if let Some(why) = resynced.or_else(|| excuse(state, wire, &value)) {
                     state.excused.insert((wire.site, value.clone()), why);
@@ -371,7 +372,7 @@ fn deleting_value(batch: &[Operation], key: &str, old_value: &str) -> String {
     };
 
     if values.contains_key(old_value)
-        || is_resync_write(batch, key)
+        || resyncs_key(batch, key)
         || is_revocation(batch, key, old_value)
         || batch.iter().any(replaces)
         || batch.iter().any(|op| writes_later_version(op, key, old_value))
@@ -393,12 +394,22 @@ fn writes_later_version(op: &Operation, key: &str, old_value: &str) -> bool {
     is_same_lease && old.form == LeaseForm::Active && new.is_later_than(&old)
 }
 
+/// Selects the writes of a resync to a lock key.
+pub fn is_resync_write(op: &Operation) -> bool {
+    use Function::{ResyncDrop, ResyncLock, ResyncShare, ResyncUnshare};
+    matches!(op.function(), Some(ResyncLock | ResyncDrop | ResyncShare | ResyncUnshare))
+}
+
+/// Selects the operations that extend, copy or delete a long hold.
+pub fn is_hold_write(op: &Operation) -> bool {
+    use Function::{CopyHold, DropGuard, DropHold, DropMovedHold, ExtendHold};
+    matches!(op.function(), Some(ExtendHold | CopyHold | DropHold | DropGuard | DropMovedHold))
+}
+
 /// Returns whether `batch` resyncs `key`. A resync may replace any value, because the recovering
 /// node does not vote.
-fn is_resync_write(batch: &[Operation], key: &str) -> bool {
-    batch.iter().any(|op| {
-        matches!(op, Operation::Resync { .. } | Operation::WriteHold { .. }) && &**op.key() == key
-    })
+fn resyncs_key(batch: &[Operation], key: &str) -> bool {
+    batch.iter().any(|op| (is_resync_write(op) || is_hold_write(op)) && &**op.key() == key)
 }
 
 /// Returns whether `batch` revokes the lease of `value` under `key`, which affects every version.
@@ -424,7 +435,7 @@ fn is_replacement(batch: &[Operation], new: &str) -> bool {
 /// Returns the lock value with which `batch` overwrote a stored value. It equals the stored value
 /// after a legitimate handover, adoption or retry.
 fn replacing_value(batch: &[Operation], key: &str, old_value: &str, value: &str) -> String {
-    if is_resync_write(batch, key) || is_revocation(batch, key, old_value) {
+    if resyncs_key(batch, key) || is_revocation(batch, key, old_value) {
         return old_value.to_owned();
     }
     let handed = batch.iter().find_map(|op| match op {

@@ -12,12 +12,12 @@ use redlockd_engine::keyspace::routing_table::{
 use redlockd_engine::operations::migration::{
     ABORT_TIMEOUT, CommitVoteCounters, CommitVoteReading, MigrationState, MigrationStep, next_step,
 };
+use redlockd_redis::node::calls::ballot::CommitVoteAction;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::NoQuorum;
-use crate::coordinator::migration_commit_vote::CommitVoteAction;
 
 /// The interval between checks of a migration's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -12,10 +12,10 @@ use redlockd_engine::keyspace::routing_table::{
     MigrationPhase, PrefixMigrationError, RoutingTable,
 };
 use redlockd_engine::operations::migration::CommitVoteCounters;
+use redlockd_redis::node::calls::ballot::CommitVoteAction;
 use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter, group_error};
-use crate::coordinator::migration_commit_vote::CommitVoteAction;
 use crate::coordinator::{NoQuorum, NodeDiagnostic, ServerHealth};
 
 /// How long to wait for lagging nodes to store the current routing table.

@@ -11,6 +11,7 @@
 //! | [`connect`] | Implements the two traits for real servers |
 //! | [`pipeline`] | Chooses the commands and round trips for a batch |
 //! | [`wire`] | Encodes commands and decodes replies |
+//! | [`calls`] | Builds the maintenance operations, and gives their replies types |
 //! | [`operation`], [`address`] | Describe what to run, and where |
 //!
 //! A broken connection is replaced, never resumed. Only releases carry over to the next connection,
@@ -29,6 +30,7 @@ use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 
 pub mod address;
+pub mod calls;
 pub mod connect;
 pub mod link;
 pub mod membership;

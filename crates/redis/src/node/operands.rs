@@ -9,6 +9,16 @@ pub struct ReleaseNotification {
     pub sender: Arc<str>,
 }
 
+/// The precondition for copying a long hold to a node.
+pub enum CopyPrecondition {
+    /// The copy needs no precondition.
+    Always,
+    /// The node's routing table shows a migration in progress.
+    Migrating,
+    /// The node's current recovery from data loss has this ID.
+    Recovering(Arc<str>),
+}
+
 /// A Redis key. For a lock, this is the key prefix followed by the lock name.
 pub type Key = Arc<str>;
 

@@ -10,6 +10,7 @@ use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_redis::node::Operation;
+use redlockd_redis::node::operation::Function;
 use tokio::task::JoinHandle;
 
 use super::case::{
@@ -303,7 +304,8 @@ impl<'a> Run<'a> {
         // Reads reach every node, because a revocation first has to find the lease.
         self.origin.restrict(targets, |op| {
             is_lock_traffic(op)
-                && !matches!(op, Operation::Inspect { .. } | Operation::ReadLocks { .. })
+                && !matches!(op, Operation::Inspect { .. })
+                && op.function() != Some(Function::ReadLocks)
         });
 
         let before: Vec<_> = (0..nodes).map(|site| self.cluster.locks(site)).collect();

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use redlockd_engine::lease::LockName;
 use redlockd_engine::waiting::turn_request::{REQUEST_TTL, encode, is_older};
+use redlockd_redis::node::Key;
+use redlockd_redis::node::calls::{Call, notes};
 use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use redlockd_redis::node::reserved_keys::TURN_PREFIX;
-use redlockd_redis::node::{Key, Operation};
 use tokio::time::Instant;
 
 use super::request::AcquireRequest;
@@ -42,22 +43,14 @@ impl<'a> TurnRequest<'a> {
         };
 
         self.stored = Some((id, now));
-        self.post(Operation::WriteNote {
-            key: self.key(id),
-            text: encode(self.spec.total_wait(now)).into(),
-            ms: whole_millis(REQUEST_TTL),
-            list: index_key(self.coordinator, &self.spec.name, self.spec.slots),
-        });
+        let text = encode(self.spec.total_wait(now)).into();
+        let index = index_key(self.coordinator, &self.spec.name, self.spec.slots);
+        self.post(notes::write_listed(self.key(id), text, whole_millis(REQUEST_TTL), index));
     }
 
     pub(super) fn withdraw(&mut self) {
         if let Some((id, _)) = self.stored.take() {
-            self.post(Operation::WriteMetadata {
-                key: self.key(id),
-                line: "".into(),
-                ms: 0,
-                before: None,
-            });
+            self.post(notes::delete(&[self.key(id)]));
         }
     }
 
@@ -65,9 +58,14 @@ impl<'a> TurnRequest<'a> {
         format!("{TURN_PREFIX}{}.{id:x}", self.coordinator.channels.proxy_id()).into()
     }
 
-    fn post(&self, op: Operation) {
+    fn post(&self, call: Call<()>) {
         let coordinator = self.coordinator;
-        post_to_all(&coordinator.links, &Arc::new(DiscardReplyHandler), coordinator.now(), op);
+        post_to_all(
+            &coordinator.links,
+            &Arc::new(DiscardReplyHandler),
+            coordinator.now(),
+            call.into(),
+        );
     }
 }
 

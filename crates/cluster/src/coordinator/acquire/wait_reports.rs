@@ -15,9 +15,9 @@ use redlockd_engine::lease::LockName;
 use redlockd_engine::voting::round::{MetadataKeyQuery, MetadataKeyValue};
 use redlockd_engine::waiting::deadlock::{DeadlockParticipant, find_cycles};
 use redlockd_engine::waiting::wait_report::WaitReport;
+use redlockd_redis::node::Key;
+use redlockd_redis::node::calls::notes;
 use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
-use redlockd_redis::node::operation::pack;
-use redlockd_redis::node::{Key, Operation};
 use tokio::time::Instant;
 use tracing::info;
 
@@ -103,13 +103,10 @@ impl Coordinator {
     }
 
     fn publish_report(&self, text: String, now: Instant) {
-        let op = Operation::WriteNote {
-            key: format!("{REPORT_INDEX_KEY}:{}", self.channels.proxy_id()).into(),
-            text: text.into(),
-            ms: REPORT_TTL.as_millis() as u64,
-            list: REPORT_INDEX_KEY.into(),
-        };
-        post_to_all(&self.links, &Arc::new(DiscardReplyHandler), now, op);
+        let key = format!("{REPORT_INDEX_KEY}:{}", self.channels.proxy_id()).into();
+        let ms = REPORT_TTL.as_millis() as u64;
+        let write = notes::write_listed(key, text.into(), ms, REPORT_INDEX_KEY.into());
+        post_to_all(&self.links, &Arc::new(DiscardReplyHandler), now, write.into());
     }
 
     /// Returns one report of waiting callers per proxy, including this proxy. Omits reports that
@@ -164,10 +161,12 @@ impl Coordinator {
         keys: Vec<Key>,
         is_preferred: fn(&str) -> bool,
     ) -> Vec<Option<MetadataKeyValue>> {
-        let Some(key) = keys.first().cloned() else { return Vec::new() };
+        if keys.is_empty() {
+            return Vec::new();
+        }
         let query = MetadataKeyQuery::new(self.quorum(), keys.len()).preferring(is_preferred);
         let fan_out = Arc::new(FanOut::new(query));
-        let read = Operation::ReadNotes { key, keys: pack(&keys) };
+        let read = notes::read(&keys).into();
 
         // This read is not a vote, so it bypasses request tracing.
         post_to_all(&self.links, &fan_out, self.env.now(), read);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::waiting::split_wait::CONTINUATION_TIMEOUT;
-use redlockd_redis::node::Operation;
+use redlockd_redis::node::calls::writer_intent;
 use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use tokio::time::Instant;
 
@@ -93,7 +93,9 @@ impl<'a> WaitingWriterMarker<'a> {
 
     fn clear(&mut self) {
         if let Some((waiter_id, _)) = self.marker.take() {
-            self.post(&waiter_id, Duration::ZERO);
+            let clear = writer_intent::clear(self.coordinator.key(&self.spec.name), waiter_id);
+            let now = self.coordinator.now();
+            self.coordinator.broadcast(&Arc::new(DiscardReplyHandler), now, clear.into());
         }
     }
 
@@ -101,13 +103,8 @@ impl<'a> WaitingWriterMarker<'a> {
         let now = self.coordinator.now();
         let key = self.coordinator.key(&self.spec.name);
         let waited_ms = whole_millis(self.spec.total_wait(now));
-        let op = Operation::WriterIntent {
-            key,
-            waiter_id: waiter_id.clone(),
-            waited_ms,
-            ms: whole_millis(ttl),
-        };
-        self.coordinator.broadcast(&Arc::new(DiscardReplyHandler), now, op);
+        let set = writer_intent::set(key, waiter_id.clone(), waited_ms, whole_millis(ttl));
+        self.coordinator.broadcast(&Arc::new(DiscardReplyHandler), now, set.into());
     }
 
     /// Waits for `work`, and refreshes the marker whenever that is due.

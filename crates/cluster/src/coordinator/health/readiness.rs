@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
+use redlockd_engine::voting::reply::NodeErrorKind;
 use redlockd_redis::node::Operation;
+use redlockd_redis::node::calls::notes;
 use redlockd_redis::node::link::NodeLink;
 use redlockd_redis::node::reserved_keys::RECORD_KEY;
 use tokio::sync::mpsc;
 
 use crate::coordinator::fanout::ask;
 use crate::coordinator::token::designated_counter::{IssuedToken, TokenReceiver};
-use crate::coordinator::{Coordinator, FencingCounter, NoQuorum, NodeDiagnostic};
+use crate::coordinator::{Coordinator, FencingCounter, NoQuorum, NodeDiagnostic, named_call};
 
 /// The key that [`Coordinator::probe_writes`] sets. Nothing reads it.
 const WRITE_PROBE_KEY: &str = "redlockd:about:probe";
@@ -81,21 +82,14 @@ impl Coordinator {
     /// Writes a key that expires after a second on every node. A node can vote and still reject
     /// writes, for example when it is out of memory.
     pub(crate) async fn probe_writes(&self) -> Result<(), NoQuorum> {
-        let write = Operation::WriteMetadata {
-            key: WRITE_PROBE_KEY.into(),
-            line: "probe".into(),
-            ms: 1_000,
-            before: None,
-        };
+        let write = notes::write(WRITE_PROBE_KEY.into(), "probe".into(), 1_000);
         let links: Vec<_> = self.quorum().members().map(|node| &self.links[node]).collect();
-        let replies = join_all(links.iter().map(|link| ask(link, write.clone(), &*self.env))).await;
+        let writes = links.iter().map(|link| named_call::send(link, write.clone(), &*self.env));
+        let results = join_all(writes).await;
 
-        let failures = links.iter().zip(replies).filter_map(|(link, (reply, _))| match reply {
-            Reply::Unknown(error) => Some(NodeDiagnostic {
-                node: link.address().clone(),
-                message: format!("a test write failed: {}", error.kind),
-            }),
-            _ => None,
+        let failures = links.iter().zip(results).filter_map(|(link, result)| {
+            let message = format!("a test write failed: {}", result.err()?);
+            Some(NodeDiagnostic { node: link.address().clone(), message })
         });
         let nodes: Vec<NodeDiagnostic> = failures.collect();
         if nodes.is_empty() { Ok(()) } else { Err(NoQuorum::too_few_replies(links.len(), nodes)) }

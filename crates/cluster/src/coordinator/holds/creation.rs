@@ -16,18 +16,18 @@ use redlockd_engine::operations::long_hold::{ACTIVE_METADATA_TTL, HoldRequestMet
 use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use redlockd_engine::voting::round::{LeaseRound, LeaseVerdict};
-use redlockd_redis::node::Operation;
+use redlockd_redis::node::calls::{WriteOutcome, holds};
 use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use tokio::time::Instant;
 
 use super::repair::HoldStore;
 use crate::coordinator::acquire::grant::{Grant, GrantedLocks};
 use crate::coordinator::acquire::request::{AcquireError, AcquireRequest, CallerInfo};
-use crate::coordinator::fanout::{FanOut, ask, post_to_all};
+use crate::coordinator::fanout::{FanOut, post_to_all};
 use crate::coordinator::inspect::history::{LeaseObserver, WithHold};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::operation_log::{self, Votes};
-use crate::coordinator::{Coordinator, NoQuorum, NoQuorumCause};
+use crate::coordinator::{Coordinator, NoQuorum, NoQuorumCause, named_call};
 
 /// A newly granted lease with a long hold, which the client has not received yet.
 struct UndeliveredLongHold {
@@ -181,7 +181,7 @@ impl Coordinator {
         self.broadcast(
             &fan_out,
             self.now(),
-            Operation::extend_hold(self.key(&id.name), &id.value, ms),
+            holds::extend(self.key(&id.name), &id.value, ms).into(),
         );
 
         let verdict = fan_out.answer().await;
@@ -253,10 +253,9 @@ impl Coordinator {
     /// Node recovery writes these placeholder values, called guards. Returns whether any node had
     /// one.
     pub(crate) async fn delete_hold_guards(&self, name: &LockName) -> bool {
-        let op = Operation::drop_hold(self.key(name), "".into(), ceil_millis(self.longest_lease()));
-        let replies =
-            join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env))).await;
-        replies.iter().any(|(reply, _)| *reply == Reply::Yes)
+        let call = holds::delete_guard(self.key(name), ceil_millis(self.longest_lease()));
+        let sends = self.links.iter().map(|link| named_call::send(link, call.clone(), &*self.env));
+        join_all(sends).await.iter().flatten().any(|(outcome, _)| *outcome == WriteOutcome::Applied)
     }
 
     /// Cleans up after an operator has deleted a long hold.

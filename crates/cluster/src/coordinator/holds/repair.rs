@@ -21,30 +21,23 @@ use redlockd_engine::operations::long_hold::{
 use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::vote_tally::ScanEligibility;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
+use redlockd_engine::voting::reply::{NodeErrorKind, StoredLock};
+use redlockd_redis::node::Key;
+use redlockd_redis::node::calls::{
+    Call, CallReply, ExpiringEntries, FIRST_PAGE, WriteOutcome, holds, locks, notes,
+};
 use redlockd_redis::node::link::NodeLink;
-use redlockd_redis::node::operation::{CopyPrecondition, pack};
+use redlockd_redis::node::operation::CopyPrecondition;
+use redlockd_redis::node::reserved_keys::RECORD_KEY;
 use redlockd_redis::node::time_and_random::Env;
-use redlockd_redis::node::{Key, Operation};
 
-use crate::coordinator::fanout::{ReplyWithMetadata, ask};
 use crate::coordinator::inspect::lease_metadata::{delete_metadata, metadata_key};
+use crate::coordinator::named_call::{self, CallResult};
 use crate::coordinator::operation_log::{self, Votes};
 
 /// The number of long holds read or copied per Redis call. A call delays other operations, but
 /// smaller batches would need too many round trips to keep up with new holds.
 pub(crate) const HOLD_BATCH_SIZE: usize = 200;
-
-/// One page of a node's list of long holds, with each entry's remaining milliseconds.
-pub(crate) type HoldIndexPage = Vec<(Arc<str>, u64)>;
-
-/// Splits the reply to [`Operation::read_hold_index`] into the index entries and the next cursor, which is
-/// `None` after the last page.
-pub(crate) fn index_page(reply: Reply) -> Result<(HoldIndexPage, Option<Arc<str>>), NodeErrorKind> {
-    let Reply::Notes(mut page) = reply else { return Err(error_of(reply)) };
-    let next = page.pop().map(|(cursor, _)| cursor).filter(|cursor| &**cursor != "0");
-    Ok((page, next))
-}
 
 /// Adds the members of `node` to `index` page by page, so that a large index delays no request.
 /// Returns whether the node voted on every page.
@@ -56,21 +49,16 @@ async fn read_index(
 ) -> Result<bool, NodeErrorKind> {
     let mut eligibility = ScanEligibility::default();
     let mut vote = None;
-    let mut cursor = Some(Arc::from("0"));
+    let mut cursor = Some(Arc::from(FIRST_PAGE));
     while let Some(from) = cursor {
-        let (reply, metadata) = ask(link, Operation::read_hold_index(from), env).await;
+        let (page, metadata) = named_call::send(link, holds::read_index(from), env).await?;
         vote = eligibility.extend(node, metadata.and_then(|metadata| metadata.vote));
-        let (page, next) = index_page(reply)?;
-        for (member, ms) in &page {
+        for (member, ms) in &page.members {
             index.lock().add(node, member, *ms);
         }
-        cursor = next;
+        cursor = page.next;
     }
     Ok(vote.is_some())
-}
-
-fn error_of(reply: Reply) -> NodeErrorKind {
-    if let Reply::Unknown(error) = reply { error.kind } else { NodeErrorKind::NotAwaited }
 }
 
 /// Returns whether an error means that the Redis user may not run a command or access a key.
@@ -202,13 +190,13 @@ impl<'a> HoldStore<'a> {
         names.iter().map(|name| format!("{}{name}", self.key_prefix).into()).collect()
     }
 
-    async fn ask(&self, node: NodeIndex, op: Operation) -> ReplyWithMetadata {
-        ask(&self.links[node], op, self.env).await
+    async fn send<T: CallReply>(&self, node: NodeIndex, call: Call<T>) -> CallResult<T> {
+        named_call::send(&self.links[node], call, self.env).await
     }
 
-    async fn ask_all(&self, op: Operation) -> Vec<(NodeIndex, ReplyWithMetadata)> {
-        let replies = join_all(self.nodes.iter().map(|node| self.ask(node, op.clone()))).await;
-        self.nodes.iter().zip(replies).collect()
+    async fn send_to_all<T: CallReply>(&self, call: Call<T>) -> Vec<(NodeIndex, CallResult<T>)> {
+        let results = join_all(self.nodes.iter().map(|node| self.send(node, call.clone()))).await;
+        self.nodes.iter().zip(results).collect()
     }
 
     /// Reads `keys` on every node of this store.
@@ -239,9 +227,9 @@ impl<'a> HoldStore<'a> {
         let mut readings: Vec<_> =
             keys.iter().map(|key| LockValuesByNode::new(key, &self.index, self.quorum)).collect();
 
-        for (node, (reply, metadata)) in self.ask_all(Operation::read_keys(keys)).await {
-            let Reply::Scanned { locks, .. } = reply else { return Err(error_of(reply)) };
-            let mut locks: BTreeMap<Key, StoredLock> = locks.into_iter().collect();
+        for (node, result) in self.send_to_all(locks::read_keys(RECORD_KEY.into(), keys)).await {
+            let (page, metadata) = result?;
+            let mut locks: BTreeMap<Key, StoredLock> = page.locks.into_iter().collect();
             let vote = metadata.and_then(|metadata| metadata.vote);
             for (key, reading) in keys.iter().zip(&mut readings) {
                 reading.record(node, locks.remove(key), vote);
@@ -356,17 +344,14 @@ impl<'a> HoldStore<'a> {
     /// The canary reveals a pruning after it was stored, and a second read reveals an earlier one.
     async fn delete_marker(&self) -> Result<bool, NodeErrorKind> {
         let canary: Arc<str> = format!("canary:{:032x}", self.env.secret()).into();
-        for (_, (reply, _)) in self.ask_all(Operation::watch_overflow_marker(canary.clone())).await
-        {
+        for (_, result) in self.send_to_all(holds::watch_overflow_marker(canary.clone())).await {
             // A canary that arrives after the second read would miss a pruning in between.
-            if reply != Reply::Yes {
-                return Err(error_of(reply));
-            }
+            result?;
         }
 
         let is_allowed = self.still_allows_marker_deletion().await?;
         if is_allowed {
-            self.ask_all(Operation::clear_overflow_marker(canary)).await;
+            self.send_to_all(holds::clear_overflow_marker(canary)).await;
         }
         Ok(is_allowed)
     }
@@ -403,21 +388,21 @@ impl<'a> HoldStore<'a> {
         let mut keys = Vec::new();
 
         for prefix in self.links[node].prefixes_to_recover(&self.key_prefix.into()) {
-            let mut cursor = Some(Arc::from("0"));
+            let mut cursor = Some(Arc::from(FIRST_PAGE));
             while let Some(from) = cursor {
-                let (reply, metadata) =
-                    self.ask(node, Operation::scan_prefix(&prefix, &from)).await;
-                let Reply::Scanned { next, locks } = reply else {
-                    let error = error_of(reply);
-                    return if is_denied(&error) { Ok(None) } else { Err(error) };
-                };
+                let (page, metadata) =
+                    match self.send(node, locks::scan_prefix(&prefix, from)).await {
+                        Err(error) if is_denied(&error) => return Ok(None),
+                        result => result?,
+                    };
                 if eligibility.extend(node, metadata.and_then(|metadata| metadata.vote)).is_none() {
                     return Ok(None);
                 }
 
-                let holds = locks.into_iter().filter(|(_, lock)| lock.outlasts(longest_lease_ms));
+                let holds =
+                    page.locks.into_iter().filter(|(_, lock)| lock.outlasts(longest_lease_ms));
                 keys.extend(holds.map(|(key, _)| key));
-                cursor = Some(next).filter(|next| &**next != "0");
+                cursor = page.next;
             }
         }
         Ok(Some(keys))
@@ -427,8 +412,8 @@ impl<'a> HoldStore<'a> {
     async fn update_index(&self, updates: &[IndexUpdate], totals: &mut HoldReplicationTotals) {
         // One name can have thousands of ended holds.
         for batch in updates.chunks(HOLD_BATCH_SIZE) {
-            let replies = self.ask_all(Operation::update_hold_index(&batch.concat())).await;
-            if replies.iter().all(|(_, (reply, _))| *reply == Reply::Yes) {
+            let results = self.send_to_all(holds::update_index(&batch.concat())).await;
+            if results.iter().all(|(_, result)| result.is_ok()) {
                 totals.index_updates += batch.len();
                 totals.removed_members += batch.iter().map(removed_members).sum::<usize>();
             }
@@ -445,18 +430,18 @@ impl<'a> HoldStore<'a> {
     ) -> Result<HoldReplicationTotals, NodeErrorKind> {
         let mut deletions = Vec::new();
         for entry in self.index.entry_texts(key) {
-            let op = Operation::drop_moved_hold(key.clone(), entry, table);
+            let call = holds::delete_moved(key.clone(), entry, table);
             // A resync can write a copy or a guard without the entry.
-            deletions.extend(self.nodes.iter().map(|node| (node, op.clone())));
+            deletions.extend(self.nodes.iter().map(|node| (node, call.clone())));
         }
 
         // The entries of one busy name would overflow a node's queue if sent at once.
         let mut replies = Vec::new();
         for batch in deletions.chunks(HOLD_BATCH_SIZE) {
-            let requests = batch.iter().map(|(node, op)| self.ask(*node, op.clone()));
+            let requests = batch.iter().map(|(node, call)| self.send(*node, call.clone()));
             replies.extend(join_all(requests).await);
         }
-        if replies.iter().any(|(reply, _)| *reply != Reply::Yes) {
+        if !replies.iter().all(|reply| matches!(reply, Ok((WriteOutcome::Applied, _)))) {
             return Err(NodeErrorKind::ServerError(
                 "a node failed to delete its copy of a long hold whose lock has migrated to \
                  another node group"
@@ -465,7 +450,7 @@ impl<'a> HoldStore<'a> {
         }
 
         if let Some(hold) = hold {
-            self.ask_all(delete_metadata(lease_id(hold.value.as_str().as_bytes()))).await;
+            self.send_to_all(delete_metadata(lease_id(hold.value.as_str().as_bytes()))).await;
         }
         Ok(HoldReplicationTotals { writes: replies.len(), ..Default::default() })
     }
@@ -531,14 +516,12 @@ impl<'a> HoldStore<'a> {
         condition: &CopyPrecondition,
     ) -> HoldReplicationResult {
         let writes = targets.iter().filter_map(|node| {
-            let op = match reading.step(node, goal) {
+            let call = match reading.step(node, goal) {
                 NodeHoldUpdate::Keep => return None,
-                NodeHoldUpdate::Store(write) => {
-                    Operation::copy_hold(key.clone(), &write, condition)
-                }
-                NodeHoldUpdate::Delete(value) => Operation::drop_hold(key.clone(), value, 0),
+                NodeHoldUpdate::Store(write) => holds::copy(key.clone(), &write, condition),
+                NodeHoldUpdate::Delete(value) => holds::delete(key.clone(), value),
             };
-            Some(async move { (node, self.ask(node, op).await.0) })
+            Some(async move { (node, self.send(node, call).await.map(|(outcome, _)| outcome)) })
         });
         let replies = join_all(writes).await;
         if operation_log::is_enabled() && !replies.is_empty() {
@@ -547,21 +530,20 @@ impl<'a> HoldStore<'a> {
 
         let mut outcome = HoldReplicationResult::default();
         for (node, reply) in replies {
-            if let Reply::Other(found) = &reply
-                && let NodeHoldUpdate::Store(write) = reading.step(node, goal)
-            {
-                outcome.is_outdated |= write.is_outdated(found);
-            }
-
             match reply {
-                Reply::Yes | Reply::Released { .. } => outcome.writes += 1,
+                Ok(WriteOutcome::Applied) => outcome.writes += 1,
                 // The node knows that the hold has ended, or no longer stores the value to delete.
-                Reply::Absent => {}
-                Reply::Unknown(error) => {
+                Ok(WriteOutcome::Skipped) => {}
+                Ok(WriteOutcome::Blocked(found)) => {
                     outcome.failures += 1;
-                    outcome.error = Some(error.kind);
+                    if let NodeHoldUpdate::Store(write) = reading.step(node, goal) {
+                        outcome.is_outdated |= write.is_outdated(&found);
+                    }
                 }
-                _ => outcome.failures += 1,
+                Err(error) => {
+                    outcome.failures += 1;
+                    outcome.error = Some(error);
+                }
             }
         }
         outcome
@@ -574,7 +556,7 @@ impl<'a> HoldStore<'a> {
         targets: NodeSet,
         key: &str,
         goal: &DesiredHoldState<'_>,
-        results: &[(NodeIndex, Reply)],
+        results: &[(NodeIndex, Result<WriteOutcome, NodeErrorKind>)],
     ) {
         let mut replies = vec!["not asked".to_owned(); self.links.len()];
         for node in targets.iter() {
@@ -584,13 +566,13 @@ impl<'a> HoldStore<'a> {
         let mut written = 0;
         for (node, reply) in results {
             replies[*node] = match reply {
-                Reply::Yes | Reply::Released { .. } => {
+                Ok(WriteOutcome::Applied) => {
                     written += 1;
                     "yes".to_owned()
                 }
-                Reply::Absent => "the hold has ended on this node".to_owned(),
-                Reply::Unknown(error) => error.kind.to_string(),
-                _ => "refused: the key stores another value".to_owned(),
+                Ok(WriteOutcome::Skipped) => "the hold has ended on this node".to_owned(),
+                Err(error) => error.to_string(),
+                Ok(WriteOutcome::Blocked(_)) => "refused: the key stores another value".to_owned(),
             };
         }
 
@@ -609,12 +591,13 @@ impl<'a> HoldStore<'a> {
             .iter()
             .map(|hold| metadata_key(lease_id(hold.value.as_str().as_bytes())))
             .collect();
-        let Some(first) = keys.first() else { return };
+        if keys.is_empty() {
+            return;
+        }
 
-        let read = Operation::ReadNotes { key: first.clone(), keys: pack(&keys) };
-        let mut known: BTreeMap<NodeIndex, HoldIndexPage> = BTreeMap::new();
-        for (node, (reply, _)) in source.ask_all(read).await {
-            if let Reply::Notes(notes) = reply {
+        let mut known: BTreeMap<NodeIndex, ExpiringEntries> = BTreeMap::new();
+        for (node, result) in source.send_to_all(notes::read(&keys)).await {
+            if let Ok((notes, _)) = result {
                 known.insert(node, notes);
             }
         }
@@ -632,13 +615,7 @@ impl<'a> HoldStore<'a> {
                     _ => 0,
                 };
                 if let Some(ms) = hold.metadata_renewal(own_ms) {
-                    let op = Operation::WriteMetadata {
-                        key: key.clone(),
-                        line: line.clone(),
-                        ms,
-                        before: None,
-                    };
-                    writes.push(self.ask(node, op));
+                    writes.push(self.send(node, notes::write(key.clone(), line.clone(), ms)));
                 }
             }
         }

@@ -14,7 +14,7 @@ use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::voting::reply::{Reply, StoredLock};
 use redlockd_engine::voting::round::{LockHolderQuery, LockOccupancy, SharedHolderQuery};
 use redlockd_redis::node::Operation;
-use redlockd_redis::node::operation::pack;
+use redlockd_redis::node::calls::locks;
 use tokio::time::Instant;
 
 use crate::coordinator::fanout::FanOut;
@@ -200,7 +200,7 @@ impl Coordinator {
         let started = self.env.now();
         let fan_out = Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum())));
         let key = self.key(name);
-        self.broadcast(&fan_out, started, Operation::ReadLocks { keys: pack([&key]), key });
+        self.broadcast(&fan_out, started, locks::read_locks(key.clone(), &[key]).into());
         let Some(holders) = fan_out.answer().await else {
             return Err(self.no_quorum_for("too few nodes returned the holders of the shared lock"));
         };

@@ -13,29 +13,33 @@ use redlockd_engine::lease::metadata::{
 use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::lease::{HoldMode, LeaseId, LockValue, Ttl};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 
-use crate::coordinator::Coordinator;
 use crate::coordinator::caller_info::CallerInfo;
-use crate::coordinator::fanout::{ask, post_to_all};
+use crate::coordinator::fanout::post_to_all;
 use crate::coordinator::lock_id::LockId;
+use crate::coordinator::{Coordinator, named_call};
 use redlockd_engine::lease::identity::lease_id;
+use redlockd_redis::node::Key;
+use redlockd_redis::node::calls::{Call, notes};
 use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
-use redlockd_redis::node::operation::pack;
-use redlockd_redis::node::{Key, Operation};
 
 pub(in crate::coordinator) fn metadata_key(lease: LeaseId) -> Key {
     format!("redlockd:about:{lease}").into()
+}
+
+/// Returns the key under which `diagnostic_notes.lua` records the lease's last renewal.
+pub(super) fn renewal_key(lease: LeaseId) -> Key {
+    format!("{}:renewed", metadata_key(lease)).into()
 }
 
 fn metadata_key_of(value: &LockValue) -> Key {
     metadata_key(lease_id(value.as_str().as_bytes()))
 }
 
-/// Returns the operation that deletes a lease's metadata.
-pub(in crate::coordinator) fn delete_metadata(lease: LeaseId) -> Operation {
-    Operation::WriteMetadata { key: metadata_key(lease), line: "".into(), ms: 0, before: None }
+/// Returns the call that deletes a lease's metadata.
+pub(in crate::coordinator) fn delete_metadata(lease: LeaseId) -> Call<()> {
+    notes::delete(&[metadata_key(lease)])
 }
 
 impl Coordinator {
@@ -45,7 +49,7 @@ impl Coordinator {
             &self.links,
             &Arc::new(DiscardReplyHandler),
             self.env.now(),
-            delete_metadata(lease),
+            delete_metadata(lease).into(),
         );
     }
 
@@ -59,13 +63,9 @@ impl Coordinator {
         self.delete_metadata(lease);
 
         let ms = ceil_millis(LeaseMetadata::key_ttl(ttl));
-        let op = Operation::WriteMetadata {
-            key: metadata_key(lease),
-            line: metadata.write().into(),
-            ms,
-            before: None,
-        };
-        join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env))).await;
+        let write = notes::write(metadata_key(lease), metadata.write().into(), ms);
+        join_all(self.links.iter().map(|link| named_call::send(link, write.clone(), &*self.env)))
+            .await;
     }
 
     /// Writes the metadata of leases that have reached one second of age. Called periodically.
@@ -139,10 +139,13 @@ impl Coordinator {
 
         let ms = u64::try_from(LeaseMetadata::key_ttl(ttl).as_millis()).unwrap_or(u64::MAX);
         let key = metadata_key_of(&id.value);
-        let before = before
-            .map(|before| if *before == id.value { key.clone() } else { metadata_key_of(before) });
-        let op = Operation::WriteMetadata { key, line: metadata.write().into(), ms, before };
-        post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), op);
+        let text = metadata.write().into();
+        let write = match before {
+            None => notes::write(key, text, ms),
+            Some(before) if *before == id.value => notes::renew(key.clone(), text, ms, key),
+            Some(before) => notes::renew(key, text, ms, metadata_key_of(before)),
+        };
+        post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), write.into());
     }
 
     /// Reads the grant time of each lease, in Unix milliseconds, from a single node. Intended for
@@ -153,11 +156,12 @@ impl Coordinator {
         leases: impl Iterator<Item = LeaseId>,
     ) -> Vec<Option<u64>> {
         let keys: Vec<Key> = leases.map(metadata_key).collect();
-        let Some(first) = keys.first().cloned() else { return Vec::new() };
-        let read = Operation::ReadNotes { key: first, keys: pack(&keys) };
-        let (reply, _) = ask(&self.links[node], read, &*self.env).await;
+        if keys.is_empty() {
+            return Vec::new();
+        }
 
-        let Reply::Notes(notes) = reply else { return Vec::new() };
+        let read = named_call::send(&self.links[node], notes::read(&keys), &*self.env);
+        let Ok((notes, _)) = read.await else { return Vec::new() };
         notes
             .iter()
             .map(|(text, _)| LeaseMetadata::read(text).map(|metadata| metadata.since_ms))
@@ -170,10 +174,7 @@ impl Coordinator {
         &self,
         leases: &[(LeaseId, Duration)],
     ) -> Vec<Option<Duration>> {
-        let keys = leases
-            .iter()
-            .map(|(lease, _)| format!("{}:renewed", metadata_key(*lease)).into())
-            .collect();
+        let keys = leases.iter().map(|(lease, _)| renewal_key(*lease)).collect();
         let records = self.read_notes(keys).await;
 
         records

@@ -11,11 +11,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::{LeaseId, LockValue};
-use redlockd_redis::node::Operation;
+use redlockd_redis::node::calls::notes;
 use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use rustc_hash::FxHashSet;
 
-use super::lease_metadata::metadata_key;
+use super::lease_metadata::{metadata_key, renewal_key};
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::post_to_all;
 
@@ -86,9 +86,8 @@ impl Coordinator {
     /// Queues the deletions that are due. Call this once per [`CLEANUP_INTERVAL`].
     pub(crate) fn clean_up_metadata(&self) {
         for leases in self.metadata_cleanup.advance().chunks(BATCH_SIZE) {
-            let keys = Vec::from_iter(leases.iter().copied().map(metadata_key));
-            let line = keys.join(" ").into();
-            let op = Operation::WriteMetadata { key: keys[0].clone(), line, ms: 0, before: None };
+            let keys = leases.iter().flat_map(|lease| [metadata_key(*lease), renewal_key(*lease)]);
+            let op = notes::delete(&Vec::from_iter(keys)).into();
             post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.now(), op);
         }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::{TryFutureExt as _, join_all, try_join_all};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use redlock_types::text;
@@ -20,16 +20,16 @@ use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::vote_tally::ScanEligibility;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::recovery::resync_writes::{HashSeed, ResyncOp, ResyncState, SourceNodeLocks};
-use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
-use redlockd_redis::node::operation::pack;
+use redlockd_engine::voting::reply::{NodeErrorKind, StoredLock};
+use redlockd_redis::node::calls::{
+    self, Call, CallReply, FIRST_PAGE, ScanPage, WriteOutcome, holds, locks,
+};
 use redlockd_redis::node::{Key, Operation, ReplyMetadata};
 use tracing::warn;
 
-use super::{
-    NodeRecovery, RETRY_DELAY, RecoveryError, RecoverySuperseded, check_recovery_reply, unexpected,
-    verify_source,
-};
-use crate::coordinator::holds::repair::{index_page, is_denied};
+use super::{NodeRecovery, RETRY_DELAY, RecoveryError, RecoverySuperseded, verify_source};
+use crate::coordinator::fanout::ask;
+use crate::coordinator::holds::repair::is_denied;
 
 /// The number of locks copied to a recovering node per call. A batch delays other operations by
 /// less than 1 ms.
@@ -69,9 +69,6 @@ const HOLDER_PAGE_SIZE: usize = 500;
 /// For a larger batch, a blocking thread computes the writes to the recovering node, so that a
 /// large shared lock does not delay requests.
 const MAX_INLINE_VALUES: usize = 2_000;
-
-/// The result of one scan step: the next cursor and the locks found.
-type ScanReply = (Arc<str>, Vec<(Key, StoredLock)>);
 
 /// One attempt to copy the locks from the healthy nodes to a recovering node.
 pub(super) struct Resync<'a> {
@@ -186,8 +183,7 @@ impl<'a> Resync<'a> {
         let mut tombstones = Tombstones::default();
         for source in self.sources.iter() {
             for skip in (0..).step_by(TOMBSTONE_PAGE_SIZE) {
-                let reply = self.request(source, Operation::read_tombstones(skip)).await?;
-                let Reply::Notes(mut page) = reply else { return Err(unexpected(reply)) };
+                let mut page = self.request(source, calls::recovery::read_tombstones(skip)).await?;
                 page.retain(|(_, left_ms)| *left_ms > 0);
                 let Some(ms) = page.iter().map(|(_, left_ms)| *left_ms).max() else { break };
 
@@ -197,12 +193,18 @@ impl<'a> Resync<'a> {
                 }
 
                 let copy = Operation::add_tombstones(members.join(" ").into(), ms, Arc::default());
-                check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
+                self.retry(|| self.store_tombstones(copy.clone())).await?;
             }
             self.copy_hold_index(source, &mut tombstones, holds).await?;
         }
         holds.report_pruning(&mut tombstones);
         Ok(tombstones)
+    }
+
+    async fn store_tombstones(&self, op: Operation) -> Result<(), RecoveryError> {
+        let NodeRecovery { links, env, .. } = self.recovery;
+        let (reply, _) = ask(&links[self.recovering.node], op, &**env).await;
+        Ok(<()>::decode(reply)?)
     }
 
     /// Copies a source node's index of long holds to the recovering node.
@@ -214,13 +216,12 @@ impl<'a> Resync<'a> {
         tombstones: &mut Tombstones,
         holds: &mut HoldIndex,
     ) -> Result<(), RecoveryError> {
-        let mut cursor = Some(Arc::from("0"));
+        let mut cursor = Some(Arc::from(FIRST_PAGE));
         while let Some(from) = cursor {
-            let reply = self.request(source, Operation::read_hold_index(from)).await?;
-            let (page, next) = index_page(reply)?;
-            cursor = next;
+            let page = self.request(source, holds::read_index(from)).await?;
+            cursor = page.next;
 
-            for (member, ms) in &page {
+            for (member, ms) in &page.members {
                 if long_hold::is_tombstone(member) {
                     tombstones.add(member)
                 } else {
@@ -228,9 +229,8 @@ impl<'a> Resync<'a> {
                 }
             }
 
-            if !page.is_empty() {
-                let copy = Operation::update_hold_index(&page);
-                check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
+            if !page.members.is_empty() {
+                self.request(self.recovering.node, holds::update_index(&page.members)).await?;
             }
         }
         Ok(())
@@ -263,11 +263,16 @@ impl<'a> Resync<'a> {
         outcome
     }
 
-    /// Sends `op` to a source node or to the recovering node, with retries, and returns the reply.
+    /// Sends `call` to a source node or to the recovering node, with retries, and returns the reply.
     ///
     /// Fails without a retry if a source node can no longer vote or its incarnation ID has changed.
-    async fn request(&self, node: NodeIndex, op: Operation) -> Result<Reply, RecoveryError> {
-        let (reply, metadata) = self.retry(|| self.request_once(node, op.clone())).await?;
+    async fn request<T: CallReply>(
+        &self,
+        node: NodeIndex,
+        call: Call<T>,
+    ) -> Result<T, RecoveryError> {
+        let send = || self.recovery.send(node, call.clone()).err_into();
+        let (reply, metadata) = self.retry(send).await?;
 
         if node != self.recovering.node {
             let vote = metadata.and_then(|metadata| metadata.vote);
@@ -276,17 +281,6 @@ impl<'a> Resync<'a> {
             verify_source(self.recovering, metadata)?;
         }
         Ok(reply)
-    }
-
-    async fn request_once(
-        &self,
-        node: NodeIndex,
-        op: Operation,
-    ) -> Result<(Reply, Option<ReplyMetadata>), RecoveryError> {
-        match self.recovery.ask(node, op).await {
-            (Reply::Unknown(error), _) => Err(error.kind.into()),
-            replied => Ok(replied),
-        }
     }
 
     fn no_locks(&self, seed: HashSeed) -> SourceNodeLocks {
@@ -431,10 +425,10 @@ impl<'a> Resync<'a> {
         prefix: &str,
         mut on_page: impl LockPageHandler,
     ) -> Result<(), RecoveryError> {
-        let mut from = Arc::from("0");
-        loop {
-            let (next, locks) =
-                self.request_locks(node, Operation::scan_prefix(prefix, &from)).await?;
+        let mut cursor = Some(Arc::from(FIRST_PAGE));
+        while let Some(from) = cursor {
+            let ScanPage { locks, next } =
+                self.request(node, locks::scan_prefix(prefix, from)).await?;
             let truncated = truncated_keys(&locks);
             on_page(locks);
 
@@ -442,12 +436,9 @@ impl<'a> Resync<'a> {
                 self.large_keys.lock().insert(key.clone());
                 self.scan_holders(node, &key, &mut on_page).await?;
             }
-
-            if &*next == "0" {
-                return Ok(());
-            }
-            from = next;
+            cursor = next;
         }
+        Ok(())
     }
 
     /// Reads the holders of a large shared lock on `node`, and passes each reply to `on_page`.
@@ -457,27 +448,13 @@ impl<'a> Resync<'a> {
         key: &Key,
         on_page: &mut impl LockPageHandler,
     ) -> Result<(), RecoveryError> {
-        let mut from = None;
-        loop {
-            let (next, locks) =
-                self.request_locks(node, Operation::scan_holders(key.clone(), from)).await?;
-            on_page(locks);
-            if &*next == "0" {
-                return Ok(());
-            }
-            from = Some(next);
+        let mut cursor = Some(Arc::from(FIRST_PAGE));
+        while let Some(from) = cursor {
+            let page = self.request(node, locks::scan_holders(key.clone(), from)).await?;
+            on_page(page.locks);
+            cursor = page.next;
         }
-    }
-
-    async fn request_locks(
-        &self,
-        node: NodeIndex,
-        op: Operation,
-    ) -> Result<ScanReply, RecoveryError> {
-        match self.request(node, op).await? {
-            Reply::Scanned { next, locks } => Ok((next, locks)),
-            reply => Err(unexpected(reply)),
-        }
+        Ok(())
     }
 
     /// Rereads the keys for which the source nodes store different values, until the nodes agree or
@@ -520,17 +497,10 @@ impl<'a> Resync<'a> {
         }
 
         for part in small.chunks(RESYNC_BATCH_SIZE) {
-            let keys = pack(part);
-            let reads = self.sources.iter().map(|source| {
-                let op = Operation::ReadLocks {
-                    key: self.recovery.key_prefix.clone(),
-                    keys: keys.clone(),
-                };
-                async move { (source, self.request_locks(source, op).await) }
-            });
-            for (source, result) in join_all(reads).await {
-                let (_, locks) = result?;
-                add_locks(&mut held, source, locks);
+            let read = locks::read_locks(self.recovery.key_prefix.clone(), part);
+            let reads = self.sources.iter().map(|source| self.request(source, read.clone()));
+            for (source, page) in self.sources.iter().zip(join_all(reads).await) {
+                add_locks(&mut held, source, page?.locks);
             }
         }
         Ok(held)
@@ -552,20 +522,18 @@ impl<'a> Resync<'a> {
     async fn write_batch(&self, writes: &[(Key, ResyncOp)]) -> Result<Vec<Key>, RecoveryError> {
         let mut requests = Vec::with_capacity(writes.len());
         for (key, resync_op) in writes {
-            let op = Operation::Resync {
-                key: key.clone(),
-                recovery_id: self.recovering.recovery_id.clone(),
-                resync_op: resync_op.clone(),
-            };
-            requests.push(self.recovery.ask(self.recovering.node, op));
+            let recovery_id = self.recovering.recovery_id.clone();
+            let call = calls::recovery::resync(key.clone(), recovery_id, resync_op.clone());
+            requests.push(self.recovery.send(self.recovering.node, call));
         }
         let replies = join_all(requests).await;
 
         let mut blocked = Vec::new();
-        for ((key, _), (reply, _)) in writes.iter().zip(replies) {
-            match reply {
-                Reply::Other(_) => blocked.push(key.clone()),
-                reply => check_recovery_reply(reply)?,
+        for ((key, _), reply) in writes.iter().zip(replies) {
+            match reply?.0 {
+                WriteOutcome::Applied => {}
+                WriteOutcome::Skipped => return Err(RecoverySuperseded.into()),
+                WriteOutcome::Blocked(_) => blocked.push(key.clone()),
             }
         }
         Ok(blocked)

@@ -14,6 +14,7 @@ use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 use crate::node::Operation;
+use crate::node::operation::OrderingConstraint;
 use crate::node::wire::script_args::MAX_BATCH;
 
 /// The minimum round-trip time to a server at which batches are sent to it concurrently.
@@ -97,7 +98,7 @@ impl<'a> KeysInFlight<'a> {
     pub(super) fn of(ops: impl Iterator<Item = &'a Operation>) -> Option<Self> {
         let mut keys = FxHashSet::default();
         for op in ops {
-            match order_of(op) {
+            match op.ordering() {
                 OrderingConstraint::Any => {}
                 OrderingConstraint::PerKey => drop(keys.insert(&**op.key())),
                 OrderingConstraint::Total => return None,
@@ -108,60 +109,11 @@ impl<'a> KeysInFlight<'a> {
 
     /// Returns whether `op` may be sent before the calls in flight have finished.
     pub(super) fn allows(&self, op: &Operation) -> bool {
-        match order_of(op) {
+        match op.ordering() {
             OrderingConstraint::Any => true,
             OrderingConstraint::PerKey => !self.0.contains(&**op.key()),
             OrderingConstraint::Total => false,
         }
-    }
-}
-
-/// The ordering constraint between one operation and the others.
-enum OrderingConstraint {
-    /// The operation can run in any order.
-    Any,
-    /// The operation must stay in order with operations on the same key.
-    PerKey,
-    /// The operation must stay in order with all other operations.
-    Total,
-}
-
-fn order_of(op: &Operation) -> OrderingConstraint {
-    // While a node is down, every release stores a tombstone. Only operations that run alone read
-    // them. No other operation uses the identity.
-    if let Operation::AddTombstones { .. } | Operation::Identity { .. } = op {
-        return OrderingConstraint::Any;
-    }
-
-    match op {
-        // Token requests from different proxies have no order either.
-        Operation::Tokens { .. } | Operation::Replication { .. } => OrderingConstraint::Any,
-        // An earlier attempt on a plain lock must be found, even if it is being resent.
-        Operation::Slots { slots: 1, .. } => OrderingConstraint::PerKey,
-        // These read only diagnostics and hints. An attempt on the slot itself decides a grant.
-        Operation::ReadNotes { .. } | Operation::Slots { .. } | Operation::EstimateSlots { .. } => {
-            OrderingConstraint::Any
-        }
-        // A renewal extends its own key's metadata.
-        Operation::WriteMetadata { key, before: Some(before), .. } if before == key => {
-            OrderingConstraint::PerKey
-        }
-        Operation::Acquire { .. }
-        | Operation::RaiseBucket { .. }
-        | Operation::Release { .. }
-        | Operation::HandOver { .. }
-        | Operation::Renew { .. }
-        | Operation::Check { .. }
-        | Operation::AcquireShared { .. }
-        | Operation::ReleaseShared { .. }
-        | Operation::RenewShared { .. }
-        | Operation::Inspect { .. }
-        | Operation::ReplicaFlag { .. }
-        | Operation::WriterIntent { .. }
-        | Operation::WriteNote { .. }
-        | Operation::WriteMetadata { before: None, .. } => OrderingConstraint::PerKey,
-        // The other operations are rare, and many of them use several keys or change the membership.
-        _ => OrderingConstraint::Total,
     }
 }
 

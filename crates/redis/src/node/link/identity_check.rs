@@ -16,7 +16,7 @@ use tracing::warn;
 use super::operation_queue::{QueueEntry, Reachability, ReplyHandler};
 use super::{NodeLink, RECOVERY_PROBE_INTERVAL};
 use crate::node::membership::MembershipHandle;
-use crate::node::operation::Operation;
+use crate::node::operation::Function;
 use crate::node::wire::identity::{self, ConnectedServer};
 use crate::node::{
     BatchReplies, Connection, ConnectionError, LinkError, ReplyMetadata, ServerInfo,
@@ -209,7 +209,7 @@ impl NodeLink {
             return Ok(false);
         }
 
-        let index = batch.iter().position(|it| matches!(*it.op, Operation::Identity { .. }));
+        let index = batch.iter().position(|it| it.op.function() == Some(Function::UpdateIdentity));
         let reading =
             index.and_then(|at| self.identity.state.lock().server.decode(replies, at).ok());
         let Some((membership, reading)) = self.identity_checker().zip(reading) else {

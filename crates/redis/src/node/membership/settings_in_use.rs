@@ -16,6 +16,7 @@ use redlockd_engine::nodes::membership_record::IncarnationId;
 use tokio::time::Instant;
 
 use crate::node::Operation;
+use crate::node::calls::notes;
 use crate::node::reserved_keys::PROBE_KEY;
 
 /// The minimum TTL of an announcement. The TTL is longer if probes are infrequent.
@@ -53,23 +54,14 @@ impl SettingsInUseAnnouncer {
             return Vec::new();
         }
 
-        let mut writes =
-            Vec::from_iter(settings.announcements.iter().map(|it| write(it.key(), ttl)));
+        let announce =
+            |it: &Announcement| notes::write(it.key().into(), "1".into(), ceil_millis(ttl)).into();
+        let mut writes = Vec::from_iter(settings.announcements.iter().map(announce));
         // A full server accepts a deletion, and then all further writes of the same script.
         if !writes.is_empty() {
-            writes.insert(0, write(PROBE_KEY, Duration::ZERO));
+            writes.insert(0, notes::delete(&[PROBE_KEY.into()]).into());
         }
         *last = Some((settings, now));
         writes
-    }
-}
-
-/// Returns the operation that sets `key`, or deletes it if `ttl` is zero.
-fn write(key: &str, ttl: Duration) -> Operation {
-    Operation::WriteMetadata {
-        key: key.into(),
-        line: "1".into(),
-        ms: ceil_millis(ttl),
-        before: None,
     }
 }

@@ -1,36 +1,23 @@
 //! The operations that a proxy can run on a Redis node.
 //!
-//! A tombstone records that a lease has ended. A long hold is a lock key that outlives its lease,
-//! and the hold index is the sorted set in which a node lists its long holds.
+//! A variant of [`Operation`] is for an operation that every lease needs, or that the link must
+//! understand. All others are named calls (see [`super::calls`]).
 
 use std::sync::Arc;
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::{MembershipRecordChange, ReplicaFlagAction};
-use redlockd_engine::operations::long_hold::HoldWrite;
-use redlockd_engine::recovery::resync_writes::ResyncOp;
 
 use super::operands::NodeTimestamp;
-use super::reserved_keys::{
-    BALLOT_KEY, HOLD_INDEX_KEY, RECORD_KEY, REPLICA_FLAG_KEY, TOMBSTONE_KEY,
-};
+use super::reserved_keys::{REPLICA_FLAG_KEY, TOMBSTONE_KEY};
 
+mod ordering;
 mod properties;
+mod script_call;
 
-pub use super::operands::{Key, ReleaseNotification};
-
-/// The precondition for copying a long hold to a node.
-pub enum CopyPrecondition {
-    /// The copy needs no precondition.
-    Always,
-    /// The node's routing table shows a migration in progress.
-    Migrating,
-    /// The node's current recovery from data loss has this ID.
-    Recovering(Arc<str>),
-}
-
-/// The prefix of a cursor that pages through the holders of one shared lock.
-pub(crate) const HOLDER_CURSOR: char = '@';
+pub use super::operands::{CopyPrecondition, Key, ReleaseNotification};
+pub(in crate::node) use ordering::OrderingConstraint;
+pub use script_call::{Argument, Function, ReplyFormat, ScriptCall};
 
 /// An operation that runs atomically on one Redis node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -238,19 +225,6 @@ pub enum Operation {
         /// The new TTL, or `None` to keep the remaining TTL.
         ttl: Option<Ttl>,
     },
-    /// Sets or removes a marker that gives a waiting writer priority over readers.
-    ///
-    /// The marker blocks only readers that have waited less time than the writer.
-    WriterIntent {
-        /// The lock's Redis key.
-        key: Key,
-        /// The ID of the waiting writer.
-        waiter_id: Arc<str>,
-        /// The time that the writer has waited, in milliseconds.
-        waited_ms: u64,
-        /// The TTL of the waiting writer's marker, in milliseconds. Zero removes the marker.
-        ms: u64,
-    },
     /// Checks whether a lease is still held, exclusively or shared. If the lease's value has
     /// changed, for example through a revocation or a move to another session, returns the new
     /// value.
@@ -275,16 +249,6 @@ pub enum Operation {
         /// last.
         all: bool,
     },
-    /// Reads the holders and remaining TTLs of the given locks, including every holder of a shared
-    /// lock.
-    ///
-    /// The reply has the same format as that of `Scan`.
-    ReadLocks {
-        /// A key or prefix that stands in for `keys` when operations are ordered within a batch.
-        key: Key,
-        /// The keys to read, encoded by [`super::operation::pack`].
-        keys: Arc<str>,
-    },
     /// Reads which slots of a semaphore are taken.
     Slots {
         /// The semaphore's Redis key, which is also the lock key of its first slot.
@@ -298,43 +262,6 @@ pub enum Operation {
     },
     /// Like `Slots`, but only estimates when a slot of a large, full semaphore expires.
     EstimateSlots { key: Key, slots: u32, request: Arc<str> },
-    /// Stores a diagnostic report about this proxy's waiters, with a TTL.
-    ///
-    /// Also lists the report in an index, so that other proxies can find it.
-    WriteNote {
-        /// The Redis key under which to store the diagnostic report.
-        key: Key,
-        /// The text of the diagnostic report.
-        text: Arc<str>,
-        /// The TTL of the diagnostic report, in milliseconds.
-        ms: u64,
-        /// The Redis key of the index that lists the diagnostic reports of all proxies.
-        list: Key,
-    },
-    /// Stores diagnostic metadata about a lease.
-    WriteMetadata {
-        /// The Redis key of the lease's metadata.
-        key: Key,
-        /// The lease's diagnostic metadata, as lines of text.
-        ///
-        /// A single line replaces only the first stored line. This keeps the reason for holding the
-        /// lock, which follows it.
-        line: Arc<str>,
-        /// The metadata's TTL in milliseconds.
-        ms: u64,
-        /// The key of the lease's old metadata, if the lease's secret value has changed.
-        ///
-        /// The reason for holding the lock is copied from there.
-        before: Option<Key>,
-    },
-    /// Reads the diagnostic information that proxies have stored about waiters and leases, with the
-    /// remaining TTL of each entry.
-    ReadNotes {
-        /// The first of the keys to read, used only to order the operation within its batch.
-        key: Key,
-        /// The Redis keys to read, encoded by [`super::operation::pack`].
-        keys: Arc<str>,
-    },
     /// Takes fencing tokens from the counter server.
     Tokens {
         /// The Redis key of the counter on the counter server.
@@ -377,58 +304,17 @@ pub enum Operation {
         /// The membership data that the node is expected to store, and its replacement.
         change: MembershipRecordChange,
     },
-    /// Copies one lease to a node that is recovering from data loss, or deletes the copy if the
-    /// lease has ended.
-    Resync {
-        /// The lock's Redis key.
-        key: Key,
-        /// The ID of the node's current recovery from data loss. The node ignores the operation if
-        /// the ID is out of date.
-        recovery_id: Arc<str>,
-        /// The lease to write to the recovering node, or to delete from it.
-        resync_op: ResyncOp,
-    },
-    /// Extends lock TTLs to compensate for a forward jump of the node's clock.
-    ///
-    /// Each operation processes one `SCAN` page of keys.
-    ExtendLocks {
-        /// The prefix of all lock keys.
-        key: Key,
-        /// The ID of the node's current recovery from data loss. The node ignores the operation if
-        /// the ID is out of date.
-        recovery_id: Arc<str>,
-        /// The time to add to each lock's TTL, in milliseconds.
-        ms: u64,
-        /// The `SCAN` cursor, `0` for the first page.
-        from: Arc<str>,
-    },
     /// Reads the node's replication state with `INFO`.
     Replication {
         /// An unused key. It exists only because every operation must have a key.
         key: Key,
     },
-    /// Stores tombstones.
+    /// Stores tombstones, which record that leases have ended.
     AddTombstones { key: Key, members: Arc<str>, ms: u64, packed_keys: Arc<str> },
-    /// Reads one page of tombstones.
-    ReadTombstones { key: Key, skip: Arc<str> },
-    /// Tests the Redis user's permissions.
-    TestPermissions { key: Key, has_quorum_counter: bool },
-    /// Tests whether the server accepts writes.
-    ProbeWrites { key: Key, probed_key: Key, has_quorum_counter: bool },
-    /// Reads or updates the decision to commit or abort a migration.
-    Ballot { key: Key, request: Arc<str> },
     /// Updates and reads the flag that a replica has followed the server.
     ReplicaFlag { key: Key, action: ReplicaFlagAction },
-    /// Updates and reads the server's identity.
-    Identity { key: Key, packed_update: Arc<str> },
-    /// Reads one page of the hold index.
-    ReadHoldIndex { key: Key, cursor: Arc<str> },
-    /// Adds or removes entries of the hold index.
-    UpdateHoldIndex { key: Key, packed_members: Arc<str> },
-    /// Extends, copies or deletes a long hold.
-    WriteHold { key: Key, action: Arc<str>, value: Arc<str>, ms: u64 },
-    /// Reads one page of the holders of a shared lock.
-    ScanHolders { key: Key, cursor: Arc<str> },
+    /// Runs a named call.
+    Call(ScriptCall),
 }
 
 impl Operation {
@@ -488,142 +374,25 @@ impl Operation {
         Self::AddTombstones { key: TOMBSTONE_KEY.into(), members, ms, packed_keys }
     }
 
-    /// Builds the operation that tests the Redis user's permissions. It runs `permissions.lua` on
-    /// the scratch key `key`, and deletes that key.
-    pub fn test_permissions(key: Arc<str>, has_quorum_counter: bool) -> Self {
-        Self::TestPermissions { key, has_quorum_counter }
-    }
-
-    /// Builds the operation that tests whether the server accepts writes.
-    ///
-    /// It runs `write_probe.lua` on the unused key `key_prefix` + `key`.
-    pub fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
-        Self::ProbeWrites {
-            key: key.into(),
-            probed_key: [key_prefix, key].concat().into(),
-            has_quorum_counter,
-        }
-    }
-
-    /// Builds the operation that runs `action` from `holds.lua` on the lock `key`.
-    fn write_hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
-        Self::WriteHold { key, action: action.into(), value, ms }
-    }
-
-    /// Builds the operation that turns a lock key into a long hold.
-    ///
-    /// It extends the key's TTL to `ms`, and adds the key to the hold index.
-    pub fn extend_hold(key: Arc<str>, value: &LockValue, ms: u64) -> Self {
-        Self::write_hold(key, "extend", value.as_str().into(), ms)
-    }
-
-    /// Builds the operation that copies a long hold to a node, if the node meets `condition`.
-    pub fn copy_hold(key: Arc<str>, write: &HoldWrite, condition: &CopyPrecondition) -> Self {
-        let verb = match condition {
-            CopyPrecondition::Always => {
-                if write.may_be_released { "copy" } else { "restore" }.to_owned()
-            }
-            CopyPrecondition::Migrating => "migrate".to_owned(),
-            CopyPrecondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
-        };
-        let action = format!(
-            "{verb} {} {}",
-            write.max_ms.unwrap_or(0),
-            write.replaces.as_deref().unwrap_or_default()
-        );
-        Self::write_hold(key, &action, write.value.as_str().into(), write.min_ms)
-    }
-
-    /// Builds the operation that deletes `key` if it contains `value`.
-    ///
-    /// An empty `value` matches any guard that has more than `ms` milliseconds left. A guard is a
-    /// value that node recovery writes to block a lock.
-    pub fn drop_hold(key: Arc<str>, value: Arc<str>, ms: u64) -> Self {
-        Self::write_hold(key, "drop", value, ms)
-    }
-
-    /// Builds the operation that deletes a long hold after it has migrated to another group.
-    ///
-    /// It also deletes `entry` from the hold index. The node must store version `table` of the
-    /// routing table.
-    pub fn drop_moved_hold(key: Arc<str>, entry: Arc<str>, table: u64) -> Self {
-        Self::write_hold(key, &format!("moved {table}"), entry, 1)
-    }
-
-    /// Builds the operation that reads one page of the node's hold index.
-    ///
-    /// The first cursor is `0`.
-    pub fn read_hold_index(from: Arc<str>) -> Self {
-        Self::ReadHoldIndex { key: HOLD_INDEX_KEY.into(), cursor: from }
-    }
-
-    /// Builds the operation that updates the node's hold index.
-    ///
-    /// Each entry has a TTL in milliseconds. A TTL of zero removes the entry.
-    pub fn update_hold_index(members: &[(Arc<str>, u64)]) -> Self {
-        let words: Vec<Arc<str>> = members
-            .iter()
-            .flat_map(|(member, ms)| [member.clone(), ms.to_string().into()])
-            .collect();
-        Self::UpdateHoldIndex { key: HOLD_INDEX_KEY.into(), packed_members: pack(&words) }
-    }
-
-    /// Builds the operation that stores `canary` in the hold index, to detect a later pruning.
-    pub fn watch_overflow_marker(canary: Arc<str>) -> Self {
-        let packed_members = pack(&[canary, "watch".into()]);
-        Self::UpdateHoldIndex { key: HOLD_INDEX_KEY.into(), packed_members }
-    }
-
-    /// Builds the operation that deletes the hold index's overflow marker, unless the node has
-    /// pruned since it stored `canary`.
-    pub fn clear_overflow_marker(canary: Arc<str>) -> Self {
-        let packed_members = pack(&[canary, "clear".into()]);
-        Self::UpdateHoldIndex { key: HOLD_INDEX_KEY.into(), packed_members }
-    }
-
-    /// Builds the operation that reads the given lock keys. For a shared lock, the reply has only
-    /// one holder.
-    pub fn read_keys(keys: &[Arc<str>]) -> Self {
-        Self::Scan { key: RECORD_KEY.into(), from: format!("={}", pack(keys)).into(), all: false }
-    }
-
-    /// Builds the operation that reads one page of the locks under `prefix`, with all their
-    /// holders.
-    ///
-    /// The prefix is not passed as a key, because an ACL that denies it would fail the whole batch.
-    pub fn scan_prefix(prefix: &str, cursor: &str) -> Self {
-        Self::Scan { key: RECORD_KEY.into(), from: format!("{cursor} {prefix}").into(), all: true }
-    }
-
-    /// Builds the operation that reads one page of tombstones.
-    ///
-    /// They are ordered by latest expiry first. The page starts at offset `skip`.
-    pub fn read_tombstones(skip: usize) -> Self {
-        Self::ReadTombstones { key: TOMBSTONE_KEY.into(), skip: skip.to_string().into() }
-    }
-
     /// Builds the operation that applies `action` to the server's replica flag.
     pub fn replica_flag(action: ReplicaFlagAction) -> Self {
         Self::ReplicaFlag { key: REPLICA_FLAG_KEY.into(), action }
     }
 
-    /// Builds the operation that reads or updates the decision to commit or abort a migration.
-    ///
-    /// See `migration_ballot.lua`.
-    pub fn ballot(request: String) -> Self {
-        Self::Ballot { key: BALLOT_KEY.into(), request: request.into() }
+    /// Returns the Lua function if the operation is a named call.
+    pub fn function(&self) -> Option<Function> {
+        if let Self::Call(call) = self { Some(call.function) } else { None }
     }
 
-    /// Builds the operation that reads one page of the holders of the shared lock `key`. `from` is
-    /// the cursor, or `None` for the first page.
-    pub fn scan_holders(key: Arc<str>, from: Option<Arc<str>>) -> Self {
-        let cursor = from.unwrap_or_else(|| format!("{HOLDER_CURSOR}0").into());
-        Self::ScanHolders { key, cursor }
+    /// Returns the arguments after the key if the operation is a named call of `function`.
+    pub fn arguments_of(&self, function: Function) -> Option<&[Argument]> {
+        let Self::Call(call) = self else { return None };
+        (call.function == function).then_some(&call.arguments)
     }
 }
 
-/// Encodes several keys as one script argument. Each key is prefixed with its length and a colon,
-/// because keys can contain any character.
+/// Encodes the lock keys of tombstones as one script argument. Each key is prefixed with its length
+/// and a colon, because keys can contain any character.
 pub fn pack<'a>(keys: impl IntoIterator<Item = &'a Arc<str>>) -> Arc<str> {
     let mut packed = String::new();
     for key in keys {

@@ -7,7 +7,7 @@
 use redlockd_engine::lease::{LockValue, Ttl};
 
 use self::LeaseEffect::{End, Extend, Grant, HandOver, Neutral, Release, StoreToken};
-use super::{Key, Operation, ReleaseNotification};
+use super::{Key, Operation, ReleaseNotification, ScriptCall};
 
 /// The facts about an operation on which the link's safety rules depend.
 struct Properties<'a> {
@@ -71,35 +71,20 @@ impl Operation {
             | Self::Repair { key, value, .. }
             | Self::RepairShared { key, value, .. } => (key, Neutral, [Some(value), None]),
 
-            Self::WriterIntent { key, .. }
+            Self::Call(ScriptCall { key, .. })
             | Self::Inspect { key }
             | Self::Scan { key, .. }
             | Self::Slots { key, .. }
             | Self::EstimateSlots { key, .. }
-            | Self::WriteNote { key, .. }
-            | Self::WriteMetadata { key, .. }
-            | Self::ReadNotes { key, .. }
             | Self::Tokens { key, .. }
             | Self::Record { key, .. }
-            | Self::ReadLocks { key, .. }
-            | Self::Resync { key, .. }
-            | Self::ExtendLocks { key, .. }
             | Self::Replication { key }
             | Self::AssignBlock { key, .. }
             | Self::RaiseBlock { key, .. }
             | Self::ReadCounters { key, .. }
             | Self::RaiseCounters { key, .. }
             | Self::AddTombstones { key, .. }
-            | Self::ReadTombstones { key, .. }
-            | Self::TestPermissions { key, .. }
-            | Self::ProbeWrites { key, .. }
-            | Self::Ballot { key, .. }
-            | Self::ReplicaFlag { key, .. }
-            | Self::Identity { key, .. }
-            | Self::ReadHoldIndex { key, .. }
-            | Self::UpdateHoldIndex { key, .. }
-            | Self::WriteHold { key, .. }
-            | Self::ScanHolders { key, .. } => (key, Neutral, [None, None]),
+            | Self::ReplicaFlag { key, .. } => (key, Neutral, [None, None]),
         };
         Properties { key, effect, values }
     }

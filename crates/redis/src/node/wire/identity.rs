@@ -8,9 +8,9 @@ use redlockd_engine::nodes::membership_record::MembershipRecord;
 use redlockd_engine::nodes::node_identity::{
     AddressHash, IdentityReading, IdentityUpdate, InUseEntry, NodeIdentity,
 };
-use redlockd_engine::voting::reply::Reply;
 
-use crate::node::operation::pack;
+use crate::node::calls::{Call, CallReply, ExpiringEntries};
+use crate::node::operation::{Argument, Function, OrderingConstraint};
 use crate::node::reserved_keys::IDENTITY_KEY;
 use crate::node::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Operation};
 
@@ -18,20 +18,25 @@ use crate::node::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError
 pub fn operation(update: &IdentityUpdate) -> Operation {
     let mode = match update {
         IdentityUpdate { is_rename: true, .. } => "rename",
-        IdentityUpdate { needs_record: true, .. } => "1",
+        IdentityUpdate { needs_record: true, .. } => "needs_record",
         _ => "",
     };
-    let head = [
+    let texts = [
         update.expected.to_string(),
         update.new.as_ref().map(ToString::to_string).unwrap_or_default(),
         update.config_epoch.map(|epoch| epoch.to_string()).unwrap_or_default(),
         mode.to_owned(),
     ];
+    let in_use = update.in_use.iter().flat_map(|entry| {
+        [Argument::Text(entry.to_string().into()), ceil_millis(entry.ttl).into()]
+    });
 
-    let entries =
-        update.in_use.iter().flat_map(|it| [it.to_string(), ceil_millis(it.ttl).to_string()]);
-    let words: Vec<Arc<str>> = head.into_iter().chain(entries).map(Arc::from).collect();
-    Operation::Identity { key: IDENTITY_KEY.into(), packed_update: pack(&words) }
+    let arguments = texts.map(|text| Argument::Text(text.into()));
+    Call::<ExpiringEntries>::new(Function::UpdateIdentity, IDENTITY_KEY, arguments)
+        .with_list(in_use)
+        // No other operation uses the identity.
+        .with_ordering(OrderingConstraint::Any)
+        .into()
 }
 
 /// The server process at the other end of a connection.
@@ -70,19 +75,18 @@ impl ConnectedServer {
         replies: &BatchReplies,
         index: usize,
     ) -> Result<IdentityReading, ConnectionError> {
-        let notes = match replies.replies.get(index) {
-            Some(Reply::Notes(notes)) if !notes.is_empty() => notes,
-            Some(Reply::Unknown(error)) => {
-                return Err(ConnectionError::Server(error.kind.to_string().into()));
-            }
-            _ => return Err(ConnectionError::Server("the server returned no identity".into())),
+        let reply = replies.replies.get(index).cloned();
+        let entries = reply.map(ExpiringEntries::decode).transpose();
+        let entries = entries.map_err(|error| ConnectionError::Server(error.to_string().into()))?;
+        let Some([(identity, _), in_use @ ..]) = entries.as_deref() else {
+            return Err(ConnectionError::Server("the server returned no identity".into()));
         };
 
         let mut reading = IdentityReading::default();
-        reading.text = notes[0].0.clone();
+        reading.text = identity.clone();
         reading.identity = NodeIdentity::parse(&reading.text);
         reading.record = MembershipRecord::parse(&replies.record);
-        reading.in_use = notes[1..]
+        reading.in_use = in_use
             .iter()
             .filter_map(|(text, ms)| InUseEntry::parse(text, Duration::from_millis(*ms)))
             .collect();

@@ -4,8 +4,8 @@
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::{MembershipRecordChange, ReplicaFlagAction};
-use redlockd_engine::recovery::resync_writes::ResyncOp;
 
+use crate::node::operation::Argument;
 use crate::node::reserved_keys::{BLOCK_KEY, RECORD_KEY};
 use crate::node::{Operation, channel_number};
 
@@ -93,7 +93,8 @@ pub(in crate::node) fn mark_opaque(args: &mut [ScriptArg<'_>]) {
     args[1] = ScriptArg::Number(2);
 }
 
-/// Returns the one-letter code that identifies the operation's type to the batch script.
+/// Returns the name of the operation's Lua function. The operations that requests wait for have
+/// one letter, which keeps their batches small.
 fn opcode(op: &Operation) -> &'static str {
     match op {
         Operation::Acquire { bucket: None, .. } => "A",
@@ -101,8 +102,8 @@ fn opcode(op: &Operation) -> &'static str {
         Operation::HandOver { bucket: None, .. } => "X",
         Operation::HandOver { bucket: Some(_), .. } => "Y",
         Operation::RaiseBucket { .. } => "B",
-        Operation::ReadCounters { .. } => "G",
-        Operation::RaiseCounters { .. } => "V",
+        Operation::ReadCounters { .. } => "read_counters",
+        Operation::RaiseCounters { .. } => "raise_counters",
         Operation::Release { wake: None, .. } => "R",
         Operation::Release { wake: Some(_), .. } => "W",
         Operation::Renew { .. } => "N",
@@ -117,36 +118,20 @@ fn opcode(op: &Operation) -> &'static str {
         Operation::RenewShared { .. } => "P",
         Operation::RepairShared { .. } => "O",
         Operation::ReplaceShared { .. } => "Z",
-        Operation::WriterIntent { .. } => "F",
         Operation::Check { .. } => "c",
         Operation::Inspect { .. } => "I",
-        Operation::Scan { .. } => "K",
-        Operation::ReadLocks { .. } => "k",
+        Operation::Scan { .. } => "scan",
         Operation::Slots { .. } => "s",
         Operation::EstimateSlots { .. } => "v",
-        Operation::WriteNote { .. } => "n",
-        Operation::WriteMetadata { .. } => "d",
-        Operation::ReadNotes { .. } => "a",
         Operation::Tokens { .. } => "T",
-        Operation::Record { .. } => "M",
-        Operation::Resync { resync_op: ResyncOp::Hold(..) | ResyncOp::Drop(_), .. } => "t",
-        Operation::Resync { resync_op: ResyncOp::Share(..) | ResyncOp::Unshare(_), .. } => "u",
-        Operation::ExtendLocks { .. } => "l",
+        Operation::Record { .. } => "swap_record",
         // This operation is sent as `INFO`, outside the script.
         Operation::Replication { .. } => "",
-        Operation::AssignBlock { .. } => "S",
-        Operation::RaiseBlock { .. } => "C",
+        Operation::AssignBlock { .. } => "assign_block",
+        Operation::RaiseBlock { .. } => "raise_block",
         Operation::AddTombstones { .. } => "e",
-        Operation::ReadTombstones { .. } => "f",
-        Operation::TestPermissions { .. } => "p",
-        Operation::ProbeWrites { .. } => "y",
-        Operation::Identity { .. } => "j",
-        Operation::Ballot { .. } => "b",
-        Operation::ReplicaFlag { .. } => "z",
-        Operation::ReadHoldIndex { .. } => "i",
-        Operation::UpdateHoldIndex { .. } => "g",
-        Operation::WriteHold { .. } => "o",
-        Operation::ScanHolders { .. } => "m",
+        Operation::ReplicaFlag { .. } => "replica_flag",
+        Operation::Call(call) => call.function.name(),
     }
 }
 
@@ -206,36 +191,14 @@ fn encode_one<'a>(op: &'a Operation, args: &mut Vec<ScriptArg<'a>>) {
         Operation::ReplaceShared { old, new, ttl, .. } => {
             args.extend([text(new), ms_or_zero(ttl), text(old)])
         }
-        Operation::WriterIntent { waiter_id, waited_ms, ms, .. } => {
-            args.extend([Text(waiter_id), Number(*waited_ms), Number(*ms)]);
-        }
         Operation::ReadCounters { from, .. } => args.push(Text(from)),
         Operation::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
-        Operation::ReadLocks { keys, .. } | Operation::ReadNotes { keys, .. } => {
-            args.push(Text(keys))
-        }
-        Operation::WriteNote { text, ms, list, .. } => {
-            args.extend([Text(text), Number(*ms), Text(list)])
-        }
-        Operation::WriteMetadata { line, ms, before, .. } => {
-            args.extend([Text(line), Number(*ms), Text(before.as_deref().unwrap_or_default())]);
-        }
         Operation::Slots { slots, request, .. }
         | Operation::EstimateSlots { slots, request, .. } => {
             args.extend([Number(u64::from(*slots)), Text(request)])
         }
         Operation::RaiseCounters { recovery_id, base, numbers, .. } => {
             args.extend([Text(recovery_id), Number(*base), Text(numbers)]);
-        }
-        Operation::Resync { recovery_id, resync_op, .. } => {
-            let (value, ms) = match resync_op {
-                ResyncOp::Hold(value, ms) | ResyncOp::Share(value, ms) => (value, *ms),
-                ResyncOp::Drop(value) | ResyncOp::Unshare(value) => (value, 0),
-            };
-            args.extend([Text(recovery_id), Text(value), Number(ms)]);
-        }
-        Operation::ExtendLocks { recovery_id, ms, from, .. } => {
-            args.extend([Text(recovery_id), Number(*ms), Text(from)])
         }
         Operation::Repair { value, ends_at, .. }
         | Operation::RepairShared { value, ends_at, .. } => {
@@ -258,21 +221,15 @@ fn encode_one<'a>(op: &'a Operation, args: &mut Vec<ScriptArg<'a>>) {
         Operation::AddTombstones { members, ms, packed_keys, .. } => {
             args.extend([Text(members), Number(*ms), Text(packed_keys)]);
         }
-        Operation::TestPermissions { has_quorum_counter, .. } => {
-            args.push(Text(if *has_quorum_counter { "1" } else { "0" }));
+        Operation::Call(call) => {
+            for part in [&call.arguments, &call.list] {
+                args.push(Number(part.len() as u64));
+                args.extend(part.iter().map(|argument| match argument {
+                    Argument::Text(text) => Text(text),
+                    Argument::Number(number) => Number(*number),
+                }));
+            }
         }
-        Operation::ProbeWrites { probed_key, has_quorum_counter, .. } => {
-            args.extend([Text(probed_key), Number(u64::from(*has_quorum_counter))]);
-        }
-        Operation::WriteHold { action, value, ms, .. } => {
-            args.extend([Text(action), Text(value), Number(*ms)]);
-        }
-        Operation::ReadTombstones { skip: argument, .. }
-        | Operation::Identity { packed_update: argument, .. }
-        | Operation::Ballot { request: argument, .. }
-        | Operation::ReadHoldIndex { cursor: argument, .. }
-        | Operation::UpdateHoldIndex { packed_members: argument, .. }
-        | Operation::ScanHolders { cursor: argument, .. } => args.push(Text(argument)),
         Operation::ReplicaFlag { action, .. } => args.push(Text(flag_action(*action))),
         Operation::Check { value, .. } => args.push(text(value)),
         Operation::Inspect { .. } | Operation::Replication { .. } => {}
@@ -321,6 +278,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::node::calls::{holds, locks, notes, recovery};
 
     #[test]
     fn each_constructor_selects_its_own_lua_operation() {
@@ -332,19 +290,21 @@ mod tests {
                 Operation::EstimateSlots { key: key(), slots: 9, request: "r".into() },
                 "v|1|9|r".to_owned(),
             ),
-            (Operation::read_tombstones(7), "f|1|7".to_owned()),
-            (Operation::test_permissions(key(), true), "p|1|1".to_owned()),
-            (Operation::probe_writes("lock:", "k", true), "y|1|lock:k|1".to_owned()),
-            (Operation::ballot("read".to_owned()), "b|1|read".to_owned()),
-            (Operation::read_hold_index("0".into()), "i|1|0".to_owned()),
-            (Operation::update_hold_index(&[(key(), 20)]), "g|1|1:k2:20".to_owned()),
-            (Operation::extend_hold(key(), &value, 9), format!("o|1|extend|{}|9", value.as_str())),
-            (Operation::drop_hold(key(), "v".into(), 9), "o|1|drop|v|9".to_owned()),
-            (Operation::scan_holders(key(), None), "m|1|@0".to_owned()),
-            (Operation::read_keys(&[key()]), "K|1|=1:k|0".to_owned()),
-            (Operation::scan_prefix("p", "0"), "K|1|0 p|1".to_owned()),
-            (Operation::ReadLocks { key: key(), keys: "1:k".into() }, "k|1|1:k".to_owned()),
-            (Operation::ReadNotes { key: key(), keys: "1:k".into() }, "a|1|1:k".to_owned()),
+            (recovery::read_tombstones(7).into(), "read_tombstones|1|1|7|0".to_owned()),
+            (Operation::test_permissions(key(), true), "test_permissions|1|1|1|0".to_owned()),
+            (Operation::probe_writes("lock:", "k", true), "probe_writes|1|2|lock:k|1|0".to_owned()),
+            (holds::read_index("0".into()).into(), "read_hold_index|1|1|0|0".to_owned()),
+            (holds::update_index(&[(key(), 20)]).into(), "update_hold_index|1|0|2|k|20".to_owned()),
+            (
+                holds::extend(key(), &value, 9).into(),
+                format!("extend_hold|1|2|{}|9|0", value.as_str()),
+            ),
+            (holds::delete(key(), "v".into()).into(), "drop_hold|1|1|v|0".to_owned()),
+            (locks::scan_holders(key(), "0".into()).into(), "scan_holders|1|1|0|0".to_owned()),
+            (locks::read_keys(key(), &[key()]).into(), "read_keys|1|0|1|k".to_owned()),
+            (locks::scan_prefix("p", "0".into()).into(), "scan_prefix|1|2|p|0|0".to_owned()),
+            (locks::read_locks(key(), &[key()]).into(), "read_locks|1|0|1|k".to_owned()),
+            (notes::read(&[key()]).into(), "read_notes|1|0|1|k".to_owned()),
         ] {
             let args = batch_args("run", true, &[ScriptStep::Run(&op)]);
 

@@ -8,6 +8,7 @@ use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply, StoredLock
 
 use super::resp::RespValue;
 use super::script_args::{ScriptStep, notifying_proxy};
+use crate::node::operation::{ReplyFormat, ScriptCall};
 use crate::node::{BatchReplies, NodeTimestamp, Operation};
 
 /// Decodes the reply of the Lua script that runs a batch of operations into one reply per
@@ -181,19 +182,12 @@ fn entry(op: &Operation, raw: RespValue) -> Reply {
             }
         }
         (
-            Operation::ReadNotes { .. }
-            | Operation::ReadTombstones { .. }
-            | Operation::Identity { .. }
-            | Operation::Ballot { .. }
-            | Operation::ReadHoldIndex { .. },
+            Operation::Call(ScriptCall { reply_format: ReplyFormat::Entries, .. }),
             RespValue::List(list),
-        ) => notes(&list),
+        ) => decode_entries(&list),
         (
             Operation::Scan { .. }
-            | Operation::ReadLocks { .. }
-            | Operation::ExtendLocks { .. }
-            | Operation::UpdateHoldIndex { .. }
-            | Operation::ScanHolders { .. },
+            | Operation::Call(ScriptCall { reply_format: ReplyFormat::Locks, .. }),
             RespValue::List(list),
         ) => decode_scan(&list),
 
@@ -270,9 +264,8 @@ fn parse_bucket(text: &str) -> Option<(u16, u64)> {
     Some((bucket.parse().ok()?, number.parse().ok()?))
 }
 
-/// Decodes a reply that lists diagnostic reports about waiters and leases. Each entry is a text and
-/// its remaining TTL.
-fn notes(list: &[RespValue]) -> Reply {
+/// Decodes a reply that lists texts, each with its remaining TTL.
+fn decode_entries(list: &[RespValue]) -> Reply {
     let notes = list.chunks(2).map(|pair| match pair {
         [RespValue::Bytes(text), RespValue::Integer(left)] => {
             Some((String::from_utf8_lossy(text).into(), time_left(*left).unwrap_or_default()))

@@ -98,7 +98,6 @@ const COMMON_OPERATIONS: &str = join_lua![
     "designated_counter.lua",
     "token_block.lua",
     "membership_record.lua",
-    "resync.lua",
     "quorum_counter.lua",
     "handover.lua",
     "adopt.lua"
@@ -116,6 +115,7 @@ const RARE_OPERATIONS: &str = join_lua![
     "revoke.lua",
     "end_lease.lua",
     "holds.lua",
+    "resync.lua",
     "clock_step.lua",
     "migration_ballot.lua",
     "identity.lua",

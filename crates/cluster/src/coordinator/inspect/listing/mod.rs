@@ -21,13 +21,13 @@ use redlockd_engine::mutant;
 use redlockd_engine::quorum::vote_tally::{MembershipProof, ScanEligibility, VoteTally};
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::recovery::foreign_value::is_application_data;
-use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
 use tokio::time::Instant;
 
 use crate::coordinator::fanout::ask;
 use crate::coordinator::{Coordinator, NoQuorum};
 use redlockd_engine::lease::identity::lease_id;
-use redlockd_redis::node::operation::pack;
+use redlockd_redis::node::calls::{CallReply, FIRST_PAGE, ScanPage, locks};
 use redlockd_redis::node::{Key, Operation, ReplyMetadata};
 
 mod unordered;
@@ -94,8 +94,8 @@ pub struct LockListPage {
 
 /// The locks that one scan step returned from a node.
 pub(super) struct ScanBatch {
-    /// The cursor for the next step.
-    next: Arc<str>,
+    /// The cursor for the next step, or `None` after the last one.
+    next: Option<Arc<str>>,
     /// The Redis key and stored value of each lock.
     pub locks: Vec<(Arc<str>, StoredLock)>,
     pub metadata: ReplyMetadata,
@@ -111,6 +111,16 @@ impl ScanBatch {
     }
 }
 
+/// The locks that a [`NodeLockScan`] reads.
+enum ScanTarget {
+    /// The locks whose keys start with the scan's key.
+    Prefix,
+    /// The holders of the shared lock at the scan's key.
+    Holders,
+    /// These keys, in a single step.
+    Keys(Vec<Key>),
+}
+
 /// A cursor-based scan over the locks on one node.
 pub(super) struct NodeLockScan<'a> {
     coordinator: &'a Coordinator,
@@ -119,8 +129,7 @@ pub(super) struct NodeLockScan<'a> {
     run_id: Option<Arc<str>>,
     /// The cursor for the next step, or `None` once the scan is complete.
     cursor: Option<Arc<str>>,
-    /// Whether `key` is a shared lock whose holders are scanned, as opposed to a prefix.
-    scans_holders: bool,
+    target: ScanTarget,
     retry_timeout: Duration,
 }
 
@@ -129,8 +138,8 @@ impl NodeLockScan<'_> {
     pub(super) fn holders_of(&self, key: Key) -> Self {
         Self {
             key,
-            cursor: Some("@0".into()),
-            scans_holders: true,
+            cursor: Some(FIRST_PAGE.into()),
+            target: ScanTarget::Holders,
             run_id: self.run_id.clone(),
             ..*self
         }
@@ -138,7 +147,7 @@ impl NodeLockScan<'_> {
 
     /// Restricts the scan to the given keys, which it reads in a single step.
     fn only(self, keys: &[Key]) -> Self {
-        Self { cursor: Some(format!("={}", pack(keys)).into()), ..self }
+        Self { target: ScanTarget::Keys(keys.to_vec()), ..self }
     }
 
     /// Runs the scan to its end and adds the locks to `page`.
@@ -181,10 +190,11 @@ impl NodeLockScan<'_> {
     /// Returns the next batch of locks, or `None` once the scan is complete.
     pub(super) async fn next(&mut self) -> Result<Option<ScanBatch>, NodeErrorKind> {
         let Some(from) = self.cursor.take() else { return Ok(None) };
-        let op = if self.scans_holders {
-            Operation::scan_holders(self.key.clone(), Some(from))
-        } else {
-            Operation::Scan { key: self.key.clone(), from, all: false }
+        let key = self.key.clone();
+        let op = match &self.target {
+            ScanTarget::Prefix => Operation::Scan { key, from, all: false },
+            ScanTarget::Holders => locks::scan_holders(key, from).into(),
+            ScanTarget::Keys(keys) => locks::read_keys(key, keys).into(),
         };
         let mut step = self.coordinator.scan_step(self.node, op, self.retry_timeout).await?;
 
@@ -199,9 +209,7 @@ impl NodeLockScan<'_> {
         let longest_lease = self.coordinator.longest_lease();
         step.locks.retain(|(_, stored)| !is_application_data(stored, longest_lease));
 
-        if &*step.next != "0" {
-            self.cursor = Some(step.next.clone());
-        }
+        self.cursor.clone_from(&step.next);
         self.retry_timeout = SCAN_RETRY_TIMEOUT;
         Ok(Some(step))
     }
@@ -323,8 +331,8 @@ impl Coordinator {
             node,
             key,
             run_id: self.node_run_id(node),
-            cursor: Some("0".into()),
-            scans_holders: false,
+            cursor: Some(FIRST_PAGE.into()),
+            target: ScanTarget::Prefix,
             retry_timeout: Duration::ZERO,
         }
     }
@@ -342,12 +350,13 @@ impl Coordinator {
     ) -> Result<ScanBatch, NodeErrorKind> {
         let retry_until = self.env.now() + retry_timeout;
         loop {
-            let error = match self.send_paced(node, op.clone()).await {
-                (Reply::Scanned { next, locks }, Some(metadata)) => {
+            let (reply, metadata) = self.send_paced(node, op.clone()).await;
+            let error = match (ScanPage::decode(reply), metadata) {
+                (Ok(ScanPage { next, locks }), Some(metadata)) => {
                     return Ok(ScanBatch { next, locks, metadata });
                 }
-                (Reply::Unknown(NodeError { kind, .. }), _) => kind,
-                _ => NodeErrorKind::NotAwaited,
+                (Ok(_), None) => NodeErrorKind::NotAwaited,
+                (Err(error), _) => error,
             };
 
             let is_timeout = matches!(error, NodeErrorKind::Timeout(_) | NodeErrorKind::Silent);

@@ -88,10 +88,10 @@ impl Coordinator {
             .await
             .and_then(|step| step.ok_or(NodeErrorKind::NotAwaited))
             .map_err(|why| why.to_string())?;
-        let next = step
-            .next
-            .parse()
-            .map_err(|_| format!("the server returned the invalid SCAN cursor {:?}", step.next))?;
+        let next = step.next.as_deref().map_or(Ok(0), |next| {
+            next.parse()
+                .map_err(|_| format!("the server returned the invalid SCAN cursor {next:?}"))
+        })?;
 
         let process = self.process_hash(node).unwrap_or_default();
         match progress.advance(self.quorum(), node, process, next, step.metadata.vote) {
