@@ -5,7 +5,7 @@ use std::sync::Arc;
 use redlockd_engine::mutant;
 use redlockd_engine::voting::round::split_vote::{SplitVoteAction, SplitVoteRetries, retry_delay};
 
-use super::attempt::{AttemptResult, FanOutOrder, start_attempt};
+use super::attempt::{AttemptResult, FanOutOrder, new_attempt};
 use super::attempt_limiter::PermitFor;
 use super::context::Acquisition;
 use super::request::AcquireError;
@@ -22,9 +22,8 @@ impl Acquisition<'_> {
             true => semaphore::first_slot(self.coordinator, self.spec, None),
             false => self.spec.name.clone(),
         };
-        let mut collector =
-            start_attempt(self.coordinator, self.spec, slot, FanOutOrder::AllAtOnce);
-        let mut result = self.finish_attempt(&collector).await;
+        let mut collector = new_attempt(self.coordinator, self.spec, slot, FanOutOrder::AllAtOnce);
+        let mut result = self.run_attempt(&collector).await;
         if self.spec.is_semaphore() {
             // Boxed so that plain locks do not pay for the size of this future.
             result = Box::pin(self.try_other_slots(&mut collector, result)).await;
@@ -88,8 +87,8 @@ impl Acquisition<'_> {
                 SplitVoteAction::RetryAll => FanOutOrder::AllAtOnce,
             };
 
-            collector = start_attempt(coordinator, spec, collector.name.clone(), order);
-            result = self.finish_attempt(&collector).await;
+            collector = new_attempt(coordinator, spec, collector.name.clone(), order);
+            result = self.run_attempt(&collector).await;
             if spec.is_semaphore() {
                 result = match order {
                     // Trying other slots now could take the votes that the winner of the first node

@@ -41,8 +41,8 @@ impl Acquisition<'_> {
         let Self { coordinator, spec, .. } = *self;
         match query_slots(coordinator, spec).await {
             SlotAvailability::Ours(slot) => {
-                let collector = self.start_slot_attempt(slot);
-                match self.finish_attempt(&collector).await {
+                let collector = self.new_slot_attempt(slot);
+                match self.run_attempt(&collector).await {
                     Err(AcquireError::Contended { .. }) => None,
                     result => Some(result),
                 }

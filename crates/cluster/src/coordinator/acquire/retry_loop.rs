@@ -14,7 +14,8 @@ use redlockd_redis::metrics::WakeCause;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
-use super::attempt::{self, FanOutOrder};
+use super::attempt::{FanOutOrder, new_attempt};
+use super::attempt_failure::routing_failure;
 use super::attempt_limiter::PermitFor;
 use super::context::Acquisition;
 use super::grant::Grant;
@@ -137,7 +138,7 @@ impl<'a> Acquisition<'a> {
             if queue.is_abandoned() {
                 return Err(AcquireError::Deadline);
             }
-            if let Some(failure) = attempt::routing_failure(coordinator, spec, &spec.name) {
+            if let Some(failure) = routing_failure(coordinator, spec, &spec.name) {
                 return Err(failure);
             }
 
@@ -212,14 +213,14 @@ impl<'a> Acquisition<'a> {
                         return Err(AcquireError::Deadline);
                     }
                 }
-                (attempt::start_attempt(coordinator, spec, slot, order), is_guess)
+                (new_attempt(coordinator, spec, slot, order), is_guess)
             }
         };
 
         let is_handover = collector.is_handover();
         // Only the head may try other slots. Free slots belong to the waiters in front.
         let tries_other_slots = spec.is_semaphore() && queue.has_turn();
-        let mut result = self.finish_attempt(&collector).await;
+        let mut result = self.run_attempt(&collector).await;
         if tries_other_slots {
             result = Box::pin(self.try_other_slots(&mut collector, result)).await;
         } else if spec.is_semaphore() {

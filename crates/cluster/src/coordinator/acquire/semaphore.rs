@@ -10,7 +10,7 @@ use redlockd_engine::lease::LockName;
 use redlockd_engine::operations::semaphore::{SemaphoreSlotQuery, SlotAvailability, slot_name};
 use redlockd_redis::node::Operation;
 
-use super::attempt::{AttemptResult, FanOutOrder, start_attempt};
+use super::attempt::{AttemptResult, FanOutOrder, new_attempt};
 use super::context::Acquisition;
 use super::request::{AcquireError, AcquireRequest, request_hash};
 use super::vote_collector::VoteCollector;
@@ -85,15 +85,15 @@ impl Acquisition<'_> {
                 SlotAvailability::Split | SlotAvailability::NoQuorum(_) => return result,
             };
 
-            *collector = self.start_slot_attempt(slot);
-            result = as_one_slot(self.finish_attempt(collector).await);
+            *collector = self.new_slot_attempt(slot);
+            result = as_one_slot(self.run_attempt(collector).await);
         }
         result
     }
 
-    pub(super) fn start_slot_attempt(&self, slot: u32) -> Arc<VoteCollector> {
+    pub(super) fn new_slot_attempt(&self, slot: u32) -> Arc<VoteCollector> {
         let name = slot_name(&self.spec.name, slot);
-        start_attempt(self.coordinator, self.spec, name, FanOutOrder::AllAtOnce)
+        new_attempt(self.coordinator, self.spec, name, FanOutOrder::AllAtOnce)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Fetches fencing tokens from the counter server, the one Redis server that issues them.
 //!
 //! All attempts that reach their quorum before a token request is sent share that request, and get
-//! tokens in the order of their quorums. The counter server therefore runs one command per round
+//! tokens in the order in which they asked. The counter server therefore runs one command per round
 //! trip, for any number of locks. If its latency is high, several requests can be in flight.
 //!
 //! Tokens come from reserved ranges (token blocks) that the lock nodes record; see
@@ -421,7 +421,7 @@ impl CounterServerClient {
     ///
     /// `later` is the end of the newer block, which shows that another counter server has taken
     /// over. The hostname is resolved again.
-    pub(crate) fn on_stale_block(&self, later: u64) {
+    pub(super) fn on_stale_block(&self, later: u64) {
         let known = self.min_block_end.fetch_max(later, Ordering::Relaxed);
         if known < later && !self.is_reconnecting() {
             self.state().resolved_at = Some(self.env.now());
@@ -561,7 +561,7 @@ struct TokenRequest {
     fence: Arc<CounterServerClient>,
     /// The grants that wait for these fencing tokens. Empty after the first reply.
     ///
-    /// They are ordered by when they reached a quorum.
+    /// They are ordered by when they requested a token.
     receivers: Mutex<Vec<Arc<dyn TokenReceiver>>>,
     /// Whether later token requests may be sent before this one gets its reply.
     overlaps: AtomicBool,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 pub mod block_allocator;
 pub mod designated_counter;
+mod designated_token;
 pub mod quorum_counter;
 
 use designated_counter::CounterServerClient;
