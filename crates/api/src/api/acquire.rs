@@ -64,7 +64,7 @@ impl Api {
         queueing: Queueing,
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
         let validator = AcquireValidator {
-            groups: &self.coordinator,
+            router: &self.router,
             authorizer,
             caller_info: &self.caller_info,
             ttls: &self.ttls,
@@ -76,9 +76,7 @@ impl Api {
         let is_repeated = queueing == Queueing::Forbidden && !spec.wait.is_zero();
         if is_repeated {
             // A multi-key request has a queue per key, and a takeover waits for the revoked lease.
-            if spec.keys.is_some()
-                || spec.caller.takes_over
-                || self.coordinator.waiters(&spec.name) > 0
+            if spec.keys.is_some() || spec.caller.takes_over || self.router.waiters(&spec.name) > 0
             {
                 return Ok(((proto::AcquireResponse::default(), None), RequestOutcome::Contended));
             }
@@ -97,7 +95,7 @@ impl Api {
         let outcome = if spec.caller.takes_over {
             Box::pin(self.sessions.take_over(spec, authorizer)).await?
         } else {
-            self.coordinator.acquire(spec).await
+            self.router.acquire(spec).await
         };
 
         let grant = match outcome {
@@ -118,19 +116,19 @@ impl Api {
                 let is_one_lock = name.is_some() || !is_semaphore;
                 let blocking = name.unwrap_or(requested);
                 if !is_repeated && is_refusal(&options) {
-                    self.admission.activity().count_refusal(&blocking, self.coordinator.now());
+                    self.admission.activity().count_refusal(&blocking, self.router.now());
                 }
 
                 // The blocking name can be an ancestor that the caller may not see.
                 if !options.abandon
                     && is_one_lock
-                    && self.coordinator.may_be_hold(&blocking, retry_after)
+                    && self.router.may_be_hold(&blocking, retry_after)
                     && authorizer.visibility().is_none_or(|permissions| {
                         permissions.allow(Permission::See, blocking.as_str())
                     })
                 {
                     Box::pin(acquire_options::describe_hold(
-                        &self.coordinator,
+                        &self.router,
                         &blocking,
                         &mut contended,
                     ))
@@ -144,7 +142,7 @@ impl Api {
 
         // Recompute the validity as late as possible.
         let Some((validity, served_for)) = grant.answer() else {
-            let elapsed = self.coordinator.now() - received;
+            let elapsed = self.router.now() - received;
             return Err(AcquireError::TooLate { elapsed, ttl }.into());
         };
         let mut response = convert::granted(&grant, validity, served_for);

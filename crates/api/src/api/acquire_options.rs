@@ -141,11 +141,11 @@ pub(super) fn parse(
     message: &proto::AcquireRequest,
     max_hold: Duration,
     authorizer: &CallerAuthorizer,
-    groups: &NodeGroupRouter,
+    router: &NodeGroupRouter,
 ) -> Result<AcquireOptions, InvalidField> {
     let mut options = AcquireOptions::default();
     if message.hold_for.is_some() || message.mode == i32::from(proto::LockMode::Hold) {
-        options.hold_for = Some(hold_for(message, max_hold, authorizer, groups)?);
+        options.hold_for = Some(hold_for(message, max_hold, authorizer, router)?);
     }
     if let Some(waited) = message.waited {
         options.waited = duration("waited", waited)?.min(MAX_HOLD_LIMIT);
@@ -184,7 +184,7 @@ fn hold_for(
     message: &proto::AcquireRequest,
     max_hold: Duration,
     authorizer: &CallerAuthorizer,
-    groups: &NodeGroupRouter,
+    router: &NodeGroupRouter,
 ) -> Result<Duration, InvalidField> {
     let Some(hold_for) = message.hold_for else {
         return invalid_hold(
@@ -203,7 +203,7 @@ fn hold_for(
     }
 
     let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, authorizer)?;
-    if !groups.supports_holds(&name(&message.name)?) {
+    if !router.supports_holds(&name(&message.name)?) {
         return invalid_hold(
             "long holds need a key prefix, because a node that loses data cannot recover its \
              locks without one; set nodes.key_prefix"
@@ -256,16 +256,16 @@ pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> Ho
 ///
 /// The details are the hold's remaining time and its reason.
 pub(super) async fn describe_hold(
-    groups: &NodeGroupRouter,
+    router: &NodeGroupRouter,
     name: &LockName,
     refusal: &mut proto::Contended,
 ) {
-    let Some((lease, left)) = groups.blocking_hold(name).await else { return };
+    let Some((lease, left)) = router.blocking_hold(name).await else { return };
     refusal.hold_left = Some(proto_duration(left));
     if proto::duration(refusal.retry_after) < left {
         refusal.retry_after = refusal.hold_left;
     }
 
-    let metadata = groups.lease_metadata(&[(name.clone(), lease)]).await.pop().flatten();
+    let metadata = router.lease_metadata(&[(name.clone(), lease)]).await.pop().flatten();
     refusal.reason = metadata.map(|(metadata, _)| metadata.reason).unwrap_or_default();
 }

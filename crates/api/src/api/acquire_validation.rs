@@ -56,7 +56,7 @@ impl From<AcquireRejection> for SessionCommand {
 
 /// The caller and the limits against which an acquire request is checked.
 pub(super) struct AcquireValidator<'a> {
-    pub groups: &'a NodeGroupRouter,
+    pub router: &'a NodeGroupRouter,
     pub authorizer: &'a CallerAuthorizer,
     /// The connection's metadata, which a request can add to.
     pub caller_info: &'a Arc<CallerInfo>,
@@ -78,10 +78,10 @@ impl AcquireValidator<'_> {
         received: Instant,
         deadline: Option<Instant>,
     ) -> Result<AcquireRequest, AcquireRejection> {
-        let &Self { groups, authorizer, caller_info, ttls, max_hold_for } = self;
+        let &Self { router, authorizer, caller_info, ttls, max_hold_for } = self;
         let caller_info = acquire_options::caller_info(&message, caller_info, authorizer)?;
-        let options = acquire_options::parse(&message, max_hold_for, authorizer, groups)?;
-        let ttls = groups.clamp_ttls(authorizer.ttls(ttls));
+        let options = acquire_options::parse(&message, max_hold_for, authorizer, router)?;
+        let ttls = router.clamp_ttls(authorizer.ttls(ttls));
         let mut spec = convert::acquire_request(message, caller_info, &ttls, received, deadline)?;
         spec.options = options;
 
@@ -96,7 +96,7 @@ impl AcquireValidator<'_> {
             return Err(invalid_field("max_hold", problem).into());
         }
 
-        authorize_names(&spec, authorizer, groups)?;
+        authorize_names(&spec, authorizer, router)?;
         Ok(spec)
     }
 }
@@ -107,7 +107,7 @@ impl AcquireValidator<'_> {
 pub(crate) fn authorize_names(
     spec: &AcquireRequest,
     authorizer: &CallerAuthorizer,
-    groups: &NodeGroupRouter,
+    router: &NodeGroupRouter,
 ) -> Result<(), AcquireRejection> {
     authorizer.may_all(Permission::Lock, spec.names())?;
     if spec.caller.takes_over {
@@ -115,18 +115,18 @@ pub(crate) fn authorize_names(
     }
 
     if spec.keys.is_some()
-        && let Some((one, other)) = groups.find_split_names(spec.names())
+        && let Some((one, other)) = router.find_split_names(spec.names())
     {
         let problem = format!(
             "all lock names of a request must be in the same node group, but {} and {}",
-            describe_placement(groups, one),
-            describe_placement(groups, other)
+            describe_placement(router, one),
+            describe_placement(router, other)
         );
         return Err(invalid_field("more_names", problem).into());
     }
     Ok(())
 }
 
-fn describe_placement(groups: &NodeGroupRouter, name: &LockName) -> String {
-    format!("{:?} is in group {}", name.as_str(), groups.group_of(name))
+fn describe_placement(router: &NodeGroupRouter, name: &LockName) -> String {
+    format!("{:?} is in group {}", name.as_str(), router.group_of(name))
 }

@@ -55,7 +55,7 @@ impl Api {
         calls: &[proto::Call],
         new_context: impl Fn() -> RequestContext,
     ) -> Result<(), ApiError> {
-        let routes = self.coordinator.routes();
+        let routes = self.router.routes();
         if routes.is_empty() {
             return Ok(());
         }
@@ -91,7 +91,7 @@ impl Api {
             return Ok(());
         }
 
-        self.coordinator.metrics().count_batch_split();
+        self.router.metrics().count_batch_split();
         let prefixes = Vec::from_iter(prefixes.into_iter().take(MAX_LISTED_PREFIXES)).join("\n");
         Err(ApiError {
             detail: ApiErrorDetail::ErrorInfo("MIXED_GROUPS", vec![("prefixes", prefixes)]),

@@ -41,11 +41,9 @@ impl Api {
         slots: u32,
         authorizer: &CallerAuthorizer,
     ) -> HandlerResult<proto::GetResponse> {
-        let waiters = self.coordinator.waiters(name);
-        let (holders, queue) = futures::join!(
-            self.coordinator.holders(name, slots),
-            self.waiters_for(name, authorizer)
-        );
+        let waiters = self.router.waiters(name);
+        let (holders, queue) =
+            futures::join!(self.router.holders(name, slots), self.waiters_for(name, authorizer));
         let holders = holders?;
 
         let outcome = if holders.len() == slots as usize {
@@ -63,10 +61,10 @@ impl Api {
         name: &LockName,
         authorizer: &CallerAuthorizer,
     ) -> HandlerResult<proto::GetResponse> {
-        let waiters = self.coordinator.waiters(name);
+        let waiters = self.router.waiters(name);
         let (status, related, queue) = futures::join!(
-            self.coordinator.get(name),
-            self.coordinator.related_path_locks(name),
+            self.router.get(name),
+            self.router.related_path_locks(name),
             self.waiters_for(name, authorizer)
         );
         let status = status?;
@@ -80,7 +78,7 @@ impl Api {
 
         let outcome =
             if status.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
-        let hold_left = self.coordinator.hold_left(name, &status);
+        let hold_left = self.router.hold_left(name, &status);
         let is_released = status.is_released();
 
         let mut response = convert::holding(status, &related, waiters, queue.first);

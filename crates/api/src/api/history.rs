@@ -33,12 +33,12 @@ impl Api {
 
             let visibility = context.authorizer.visibility();
             let HistoryQueryResult { events, reaches_back } =
-                self.coordinator.query_history(&scope, visibility.as_deref(), limit);
+                self.router.query_history(&scope, visibility.as_deref(), limit);
             let response = proto::HistoryResponse {
                 events: events.into_iter().map(event).collect(),
                 reaches_back: Some(proto_duration(reaches_back)),
                 restricted: visibility.is_some() && matches!(scope, LockSelector::Prefix(_)),
-                proxy: self.coordinator.name().to_owned(),
+                proxy: self.router.name().to_owned(),
             };
             Ok((response, RequestOutcome::Ok))
         };

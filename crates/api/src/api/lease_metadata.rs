@@ -33,8 +33,8 @@ impl Api {
             .map(|holder| (parse_lease_id(&holder.lease), proto::duration(holder.time_left)))
             .collect();
         let (metadata, renewals) = futures::join!(
-            self.coordinator.lease_metadata(&leases),
-            self.coordinator.times_since_renewal(name, &remaining)
+            self.router.lease_metadata(&leases),
+            self.router.times_since_renewal(name, &remaining)
         );
 
         for ((holder, metadata), renewed_ago) in holders.iter_mut().zip(metadata).zip(renewals) {
@@ -64,7 +64,7 @@ impl Api {
             })
             .collect();
         let leases = leases.unwrap_or_default();
-        let metadata = self.coordinator.lease_metadata(&leases).await;
+        let metadata = self.router.lease_metadata(&leases).await;
 
         for ((lock, (name, _)), metadata) in locks.iter_mut().zip(&leases).zip(metadata) {
             let mut is_hold = false;
@@ -80,7 +80,7 @@ impl Api {
 
             // Without metadata, a long key may be another program's.
             is_hold |= lock.held_for.is_some()
-                && self.coordinator.outlasts_leases(name, proto::duration(lock.time_left));
+                && self.router.outlasts_leases(name, proto::duration(lock.time_left));
             lock.hold_left = if is_hold && lock.holders == 0 { lock.time_left } else { None };
             lock.hold_ends_in = self.hold_ends_in(lock.hold_left);
         }
@@ -90,8 +90,7 @@ impl Api {
         &self,
         hold_left: Option<prost_types::Duration>,
     ) -> Option<prost_types::Duration> {
-        hold_left
-            .map(|left| proto_duration(self.coordinator.expiry_of(proto::duration(Some(left)))))
+        hold_left.map(|left| proto_duration(self.router.expiry_of(proto::duration(Some(left)))))
     }
 }
 

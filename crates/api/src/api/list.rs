@@ -30,12 +30,9 @@ impl Api {
                 .admission
                 .acquire_permit(LimitedResource::Lists, &context.authorizer.caller(&self.caller))?;
             let mut response = match position {
-                None => {
-                    convert::listing(self.coordinator.list_on_host(&page, host).await?, restricted)
-                }
+                None => convert::listing(self.router.list_on_host(&page, host).await?, restricted),
                 Some(position) => {
-                    let (held, next) =
-                        self.coordinator.list_unordered(&page, host, position).await?;
+                    let (held, next) = self.router.list_unordered(&page, host, position).await?;
                     proto::ListResponse {
                         locks: held.into_iter().map(convert::held_lock).collect(),
                         next_page_token: next

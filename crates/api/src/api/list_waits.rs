@@ -38,7 +38,7 @@ impl Api {
                 MAX_QUEUES.min(message.limit as usize)
             };
 
-            let reports = self.coordinator.waits().await;
+            let reports = self.router.waits().await;
             let visibility = context.authorizer.visibility();
             let response = waits_response(&reports, prefix.as_str(), visibility.as_deref(), limit);
             Ok((response, RequestOutcome::Ok))
@@ -52,7 +52,7 @@ impl Api {
         name: &LockName,
         authorizer: &CallerAuthorizer,
     ) -> proto::WaitingLine {
-        let reports = self.coordinator.waits_in_group_of(name).await;
+        let reports = self.router.waits_in_group_of(name).await;
         merge_queues(&reports, authorizer.visibility().as_deref(), |other| {
             display_name(other) == name.as_str()
         })

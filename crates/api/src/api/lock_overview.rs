@@ -30,12 +30,12 @@ const MAX_OWNERS: usize = 20;
 impl Api {
     /// Returns this proxy's host name and port.
     pub fn proxy_name(&self) -> &str {
-        self.coordinator.name()
+        self.router.name()
     }
 
     /// Returns the sorted addresses of the default group's lock nodes, which identify the cluster.
     fn cluster_addresses(&self) -> Vec<String> {
-        let nodes = self.coordinator.iter().take(1).flat_map(|group| group.nodes());
+        let nodes = self.router.iter().take(1).flat_map(|group| group.nodes());
         let mut addresses: Vec<String> = nodes.map(|node| node.address.to_string()).collect();
         addresses.sort();
         addresses
@@ -44,7 +44,7 @@ impl Api {
     /// Returns the names in the default group's node list. Added nodes come last, so the first name
     /// identifies the cluster while it grows.
     pub fn node_list(&self) -> Vec<String> {
-        let Some(group) = self.coordinator.iter().next() else { return Vec::new() };
+        let Some(group) = self.router.iter().next() else { return Vec::new() };
         let names = match group.stored_settings() {
             Some(settings) => settings.nodes,
             None => group.node_names(),
@@ -68,7 +68,7 @@ impl Api {
                 return Ok((response, RequestOutcome::Ok));
             }
 
-            let now = self.coordinator.now();
+            let now = self.router.now();
             let is_first = self.overviews.request_view(&view, now).ok_or_else(too_many_views)?;
             if is_first {
                 self.spawn_scanner();
@@ -106,7 +106,7 @@ impl Api {
         LockFilter { prefix, seen_by, .. }: &LockFilter,
         authorizer: &CallerAuthorizer,
     ) -> proto::RecentActivity {
-        let (activity, now) = (self.admission.activity(), self.coordinator.now());
+        let (activity, now) = (self.admission.activity(), self.router.now());
         let contended = activity.contended_locks(now, |name| {
             name.starts_with(prefix.as_str())
                 && seen_by
@@ -131,18 +131,18 @@ impl Api {
             contended: contended.collect(),
             callers: callers.collect(),
             own_identity_only,
-            proxy_id: self.coordinator.proxy_id().to_owned(),
+            proxy_id: self.router.proxy_id().to_owned(),
         }
     }
 
     fn spawn_scanner(&self) {
         let overviews = self.overviews.clone();
-        let coordinator = self.coordinator.clone();
+        let router = self.router.clone();
         spawn_boxed(async move {
-            let drain_begins = coordinator.draining_owned();
+            let drain_begins = router.draining_owned();
             tokio::select! {
                 () = drain_begins => {}
-                () = overviews.run_scanner(coordinator) => {}
+                () = overviews.run_scanner(router) => {}
             }
         });
     }
@@ -157,12 +157,12 @@ impl Api {
 
             let snapshot = self.overviews.snapshot(view)?;
             let until = snapshot.since + FIRST_SCAN_TIMEOUT;
-            if snapshot.is_complete || self.coordinator.now() >= until {
+            if snapshot.is_complete || self.router.now() >= until {
                 return Some(snapshot);
             }
             tokio::select! {
                 () = scan_finished => {}
-                () = self.coordinator.env().sleep_until(until) => {}
+                () = self.router.env().sleep_until(until) => {}
             }
         }
     }
@@ -172,7 +172,7 @@ impl Api {
         view: &OverviewFilter,
         snapshot: Option<OverviewSnapshot>,
     ) -> proto::OverviewResponse {
-        let weakest = self.coordinator.weakest();
+        let weakest = self.router.weakest();
         let quorum = weakest.quorum();
         // These counts are at most `MAX_NODES`, so the casts cannot truncate.
         let voting = weakest.voting() as u32;
@@ -186,7 +186,7 @@ impl Api {
             proxy: self.proxy_name().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             unfinished: true,
-            ..outages::overview(&self.coordinator)
+            ..outages::overview(&self.router)
         };
 
         let at_risk = self.sessions.at_risk().into_iter().filter(|lease| {
@@ -202,11 +202,11 @@ impl Api {
         response.partial = is_partial;
         // Older clients ignore `partial`, and would report that no lock is held.
         response.unfinished = !is_complete || (is_partial && summary.locks() == 0);
-        response.age = Some(proto_duration(self.coordinator.now() - since));
+        response.age = Some(proto_duration(self.router.now() - since));
         response.locks = summary.locks();
 
         let entries = summary.oldest_holds().chain(summary.longest()).chain(summary.first());
-        let held = self.coordinator.to_listed_locks(entries, since);
+        let held = self.router.to_listed_locks(entries, since);
         let mut held: Vec<proto::HeldLock> = held.into_iter().map(convert::held_lock).collect();
         self.add_lock_metadata(&mut held).await;
         response.oldest_holds = held.drain(..summary.oldest_holds().count()).collect();

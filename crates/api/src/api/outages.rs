@@ -6,8 +6,8 @@ use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter};
 use crate::proto::{self, proto_duration};
 
 /// Returns the outages of `group`.
-pub(super) fn of_group(groups: &NodeGroupRouter, group: &NodeGroup) -> Vec<proto::Outage> {
-    let outages = groups.outages(group, ReadinessCheck::GRANTS_LOCKS);
+pub(super) fn of_group(router: &NodeGroupRouter, group: &NodeGroup) -> Vec<proto::Outage> {
+    let outages = router.outages(group, ReadinessCheck::GRANTS_LOCKS);
     outages.into_iter().map(|outage| to_proto(&group.name, outage)).collect()
 }
 
@@ -17,8 +17,8 @@ pub(super) fn reasons(outages: &[proto::Outage]) -> Vec<String> {
 }
 
 /// Returns an overview that has only the outages and their reasons.
-pub(super) fn overview(groups: &NodeGroupRouter) -> proto::OverviewResponse {
-    let by_group = Vec::from_iter(groups.iter().map(|group| of_group(groups, group)));
+pub(super) fn overview(router: &NodeGroupRouter) -> proto::OverviewResponse {
+    let by_group = Vec::from_iter(router.iter().map(|group| of_group(router, group)));
     let mut overview = proto::OverviewResponse { outages: by_group.concat(), ..<_>::default() };
 
     if by_group.iter().all(|outages| !outages.is_empty()) {

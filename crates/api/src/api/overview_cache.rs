@@ -183,18 +183,18 @@ impl OverviewCache {
     }
 
     /// Scans the held locks repeatedly until clients stop requesting overviews.
-    pub(super) async fn run_scanner(self: Arc<Self>, coordinator: Arc<NodeGroupRouter>) {
+    pub(super) async fn run_scanner(self: Arc<Self>, router: Arc<NodeGroupRouter>) {
         for rotation in 0.. {
-            let began = coordinator.now();
+            let began = router.now();
             if !self.begin_scan(began) {
                 return;
             }
-            if let Ok(has_quorum) = coordinator.scan_in_background(rotation, began, &*self).await {
+            if let Ok(has_quorum) = router.scan_in_background(rotation, began, &*self).await {
                 self.finish_scan(began, has_quorum);
             }
             tokio::select! {
                 () = self.view_added.notified() => {}
-                () = coordinator.env().sleep_until(began + SCAN_INTERVAL) => {}
+                () = router.env().sleep_until(began + SCAN_INTERVAL) => {}
             }
         }
     }

@@ -20,7 +20,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_micros(50);
 
 /// Starts a round of checks after each resumption. Never returns.
 pub(crate) async fn run(sessions: Arc<SessionManager>) {
-    let router = &sessions.coordinator;
+    let router = &sessions.router;
     loop {
         // Rounds do not overlap, because their rates would add up.
         let idle_at = if router.take_resumption() { start_round(&sessions) } else { router.now() };
@@ -33,7 +33,7 @@ fn start_round(sessions: &SessionManager) -> Instant {
     let states: Vec<_> = sessions.registry().states.values().cloned().collect();
     debug!(sessions = states.len(), "checking session leases after a node's recovery");
 
-    let mut next = sessions.coordinator.now();
+    let mut next = sessions.router.now();
     for state in states {
         next += CHECK_INTERVAL * state.request_checks(next);
     }

@@ -73,15 +73,15 @@ impl BackgroundWorkLimiter {
     /// postpone the lease's new expiry time.
     pub(super) async fn renewal(
         &self,
-        coordinator: &NodeGroupRouter,
+        router: &NodeGroupRouter,
         ttl: Ttl,
     ) -> (Option<SemaphorePermit<'_>>, Ttl) {
         if let Ok(permit) = self.renewals.try_acquire() {
             return (Some(permit), ttl);
         }
-        let began = coordinator.now();
+        let began = router.now();
         let permit = self.renewals.acquire().await.ok();
-        (permit, shorten_ttl(ttl, coordinator.now() - began))
+        (permit, shorten_ttl(ttl, router.now() - began))
     }
 }
 
