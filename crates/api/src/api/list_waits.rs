@@ -136,9 +136,7 @@ fn proto_waiter(
     waiter: &ReportedWaiter,
     visibility: Option<&PermissionSet>,
 ) -> proto::Waiter {
-    // Version 0.1.9 reports each lease under two IDs.
-    let leases = waiter.holds.chunk_by(|one, other| one.name == other.name);
-    let holds = leases.map(|entries| display_name(&entries[0].name));
+    let holds = waiter.holds.iter().map(|held| display_name(&held.name));
     proto::Waiter {
         owner: waiter.owner.clone(),
         waited: Some(proto_duration(Duration::from_millis(waiter.waited_ms))),

@@ -200,7 +200,7 @@ impl Api {
             return response;
         };
         response.partial = is_partial;
-        // Older clients ignore `partial`, and would report that no lock is held.
+        // A partial scan cannot show that no lock is held.
         response.unfinished = !is_complete || (is_partial && summary.locks() == 0);
         response.age = Some(proto_duration(self.router.now() - since));
         response.locks = summary.locks();

@@ -49,14 +49,11 @@ impl CombinedActivity {
     }
 
     /// Adds the activity in one proxy's response.
-    pub(super) fn add(
-        &mut self,
-        OverviewResponse { proxy, version, activity, .. }: &OverviewResponse,
-    ) {
-        let Some(RecentActivity { contended, callers, own_identity_only, proxy_id }) = activity
+    pub(super) fn add(&mut self, overview: &OverviewResponse) {
+        let Some(RecentActivity { contended, callers, own_identity_only, proxy_id }) =
+            &overview.activity
         else {
-            let reason = format!("version {version} does not count them");
-            return self.missing.push((proxy.clone(), reason));
+            return;
         };
         // Several addresses can lead to one proxy.
         if !self.proxies.insert(proxy_id.clone()) {

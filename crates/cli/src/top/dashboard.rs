@@ -436,11 +436,11 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_that_counts_no_refusals_is_not_reported_as_idle() {
-        let old = OverviewResponse { proxy: "a".into(), version: "0.1.9".into(), ..overview() };
-        let mut data = data(old, None);
+    fn an_unreachable_proxy_is_not_reported_as_idle() {
+        let mut data = data(overview(), None);
+        data.activity.missing.push(("a".into(), "the request timed out".into()));
         let text = words(&data);
-        assert!(text.contains("proxy a are missing: version 0.1.9 does not count them"), "{text}");
+        assert!(text.contains("proxy a are missing: the request timed out"), "{text}");
         assert!(!text.contains("refused"), "{text}");
 
         data.activity.add(&with_refusals("b", &[]));

@@ -30,7 +30,8 @@ pub struct DeadlockParticipant {
 impl DeadlockParticipant {
     /// Returns whether the caller claims to hold the lease whose value the blocked lock stores.
     ///
-    /// The lease may have been adopted since the caller received its lock ID.
+    /// A lease in `while_holding` is reported under its lasting ID, because it may have been adopted
+    /// since. A key that a waiting multi-key request keeps is reported under its lease ID.
     pub fn claims(&self, stored: &[u8]) -> bool {
         let ids = [Some(lease_id(stored)), lasting_lease_id(stored)];
         let mut claimed = self.waiter.holds.iter().filter(|held| held.name == self.holds.name);
@@ -219,7 +220,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::lease::LeaseId;
+    use crate::lease::{LeaseId, LockValue};
     use crate::waiting::wait_report::ReportedQueue;
 
     fn name(number: u8) -> LockName {
@@ -290,6 +291,19 @@ mod tests {
             [["1"]],
             "a caller can wait for itself"
         );
+    }
+
+    #[test]
+    fn a_lease_is_claimed_under_its_lasting_id_or_its_lease_id() {
+        let [value, other] = [7 << 64, 8 << 64].map(|nonce| LockValue::new(nonce, None, None));
+        let stored = value.as_str().as_bytes();
+
+        for lease in [lasting_lease_id(stored).unwrap(), lease_id(stored)] {
+            let mut queue = queue(1, &[1], 1);
+            queue.first[0].holds[0].lease = lease;
+            let member = &find_cycles(&[report(vec![queue])])[0].0[0];
+            assert!(member.claims(stored) && !member.claims(other.as_str().as_bytes()));
+        }
     }
 
     #[test]
