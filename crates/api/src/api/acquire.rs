@@ -15,6 +15,7 @@ use super::{acquire_options, convert};
 use crate::admission::LimitedResource;
 use crate::admission::activity::is_refusal;
 use crate::proto;
+use crate::session::operations::LeaseOperations;
 
 /// Whether an acquire with `wait` may join the wait queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -84,22 +85,23 @@ impl Api {
         }
 
         spec.trace.clone_from(trace);
-        if let Some((request_id, _)) = &mut spec.request_id {
-            authorizer.scope_request_id(request_id);
-        }
         let ttl = spec.ttl;
         let options = spec.options;
         let is_semaphore = spec.slots > 1;
         let requested = spec.name.clone();
 
-        let outcome = if spec.caller.takes_over {
+        let result = if spec.caller.takes_over {
             Box::pin(self.sessions.take_over(spec, authorizer)).await?
         } else {
             self.router.acquire(spec).await
         };
 
-        let grant = match outcome {
-            Ok(grant) => grant.with_observer(authorizer.clone()),
+        let refusable = (!is_repeated && is_refusal(&options)).then_some(&requested);
+        let (result, outcome) =
+            LeaseOperations::new(&self.sessions, authorizer).finish_acquire(result, refusable);
+
+        let grant = match result {
+            Ok(grant) => grant,
             Err(AcquireError::Contended {
                 owner,
                 retry_after,
@@ -115,9 +117,6 @@ impl Api {
 
                 let is_one_lock = name.is_some() || !is_semaphore;
                 let blocking = name.unwrap_or(requested);
-                if !is_repeated && is_refusal(&options) {
-                    self.admission.activity().count_refusal(&blocking, self.router.now());
-                }
 
                 // The blocking name can be an ancestor that the caller may not see.
                 if !options.abandon
@@ -134,8 +133,8 @@ impl Api {
                     ))
                     .await;
                 }
-                let outcome = Some(proto::acquire_response::Outcome::Contended(contended));
-                return Ok(((proto::AcquireResponse { outcome }, None), RequestOutcome::Contended));
+                let contended = proto::acquire_response::Outcome::Contended(contended);
+                return Ok(((proto::AcquireResponse { outcome: Some(contended) }, None), outcome));
             }
             Err(failure) => return Err(failure.into()),
         };
@@ -149,6 +148,6 @@ impl Api {
         if let Some(proto::acquire_response::Outcome::Granted(granted)) = &mut response.outcome {
             granted.hold_for = options.hold_for.map(proto::proto_duration);
         }
-        Ok(((response, Some(grant)), RequestOutcome::Granted))
+        Ok(((response, Some(grant)), outcome))
     }
 }

@@ -67,7 +67,8 @@ pub(super) struct AcquireValidator<'a> {
 }
 
 impl AcquireValidator<'_> {
-    /// Converts `message` if its fields are valid and the caller may take its locks.
+    /// Converts `message` if its fields are valid and the caller may take its locks. Scopes its
+    /// request ID to the caller.
     ///
     /// `max_hold` is the time after which a session stops renewing the lease, if there is one.
     #[inline]
@@ -97,6 +98,9 @@ impl AcquireValidator<'_> {
         }
 
         authorize_names(&spec, authorizer, router)?;
+        if let Some((request_id, _)) = &mut spec.request_id {
+            authorizer.scope_request_id(request_id);
+        }
         Ok(spec)
     }
 }
@@ -104,7 +108,7 @@ impl AcquireValidator<'_> {
 /// Checks that the caller may take the locks of `spec`, and that one node group has them all,
 /// because a quorum cannot span two groups.
 #[inline]
-pub(crate) fn authorize_names(
+fn authorize_names(
     spec: &AcquireRequest,
     authorizer: &CallerAuthorizer,
     router: &NodeGroupRouter,

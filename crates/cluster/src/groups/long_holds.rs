@@ -11,24 +11,19 @@ use futures::future::join_all;
 use redlockd_engine::keyspace::routing_table::{
     DEFAULT_GROUP, MigrationPhase, PrefixPlacement, RoutingTable,
 };
-use redlockd_engine::lease::metadata::LeaseMetadata;
 use redlockd_engine::lease::validity::ceil_millis;
-use redlockd_engine::lease::{LeaseId, LockName, LockValue};
+use redlockd_engine::lease::{LeaseId, LockName};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::long_hold::RepairThresholds;
 use redlockd_engine::voting::reply::NodeErrorKind;
 use redlockd_redis::node::operation::CopyPrecondition;
-use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::holds::repair::{
     GroupRoleInRepair, HOLD_BATCH_SIZE, HoldReplicationTotals, is_denied,
 };
-use crate::coordinator::inspect::history::{LeaseObserver, WithHold};
 use crate::coordinator::inspect::holder_queries::LockStatus;
-use crate::coordinator::lease::ReleaseOutcome;
-use crate::coordinator::lock_id::LockId;
 
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -285,45 +280,6 @@ impl NodeGroupRouter {
 
     fn drift_margin(&self, time: Duration) -> Duration {
         Duration::from_millis(self.drift().drift_ms(ceil_millis(time)))
-    }
-
-    /// Records a release in the history, like [`Self::record_event`]. If the lock stays unavailable
-    /// for `keep_for`, the entry includes the time at which it becomes free.
-    pub fn record_release(
-        &self,
-        id: &LockId,
-        outcome: ReleaseOutcome,
-        keep_for: Duration,
-        at: Instant,
-        observer: &dyn LeaseObserver,
-    ) {
-        if outcome != ReleaseOutcome::Released || keep_for.is_zero() {
-            return self.record_event(id, outcome.to_event(), at, observer);
-        }
-
-        self.record_event(id, outcome.to_event(), at, &WithHold(observer, keep_for));
-        if let Ok(group) = self.coordinator_for(&id.name) {
-            group.describe_last_event(
-                &id.name,
-                &id.value,
-                format!("the lock stays unavailable until {}", group.hold_end(keep_for)),
-            );
-        }
-    }
-
-    /// Records in the lock's history that its long hold now expires `hold_for` from now. `value` is
-    /// the value in the lock's key.
-    pub fn record_hold_change(
-        &self,
-        name: &LockName,
-        value: &LockValue,
-        hold_for: Duration,
-        metadata: &LeaseMetadata,
-    ) {
-        if let Ok(group) = self.coordinator_for(name) {
-            let terms = group.hold_terms(hold_for, &metadata.peer, &metadata.reason);
-            group.record_hold_change(name, value, format!("changed {terms}"));
-        }
     }
 
     /// Returns `left`, capped at the longest time that a lease on the lock `name` can last.

@@ -1,5 +1,4 @@
 //! A bounded in-memory history of lock events at this proxy, served by `OperatorService.History`.
-//! The audit log uses the same event types.
 //!
 //! Names with a notable event, such as a wait or a lost lease, have their own LRU cache. The many
 //! locks that are acquired and released quickly therefore never evict them.
@@ -16,10 +15,9 @@ use redlockd_engine::fencing::Token;
 use redlockd_engine::inspection::lock_history::{
     LockActivity, LockActivityKind, LockEventSubject, RecentLockEvents,
 };
+use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::renewal_schedule::CompactInstant;
-use redlockd_engine::lease::{
-    HoldMode, LeaseId, LockName, LockSelector, LockValue, OwnerLabel, Ttl,
-};
+use redlockd_engine::lease::{HoldMode, LeaseId, LockName, LockSelector, LockValue, OwnerLabel};
 use redlockd_engine::operations::semaphore::slot_of;
 use rustc_hash::FxBuildHasher;
 use tokio::time::Instant;
@@ -29,7 +27,11 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::caller_info::CallerInfo;
 use crate::coordinator::lease_cache::EndedLease;
 use crate::coordinator::lock_id::LockId;
-use redlockd_engine::lease::identity::lease_id;
+
+mod event;
+
+pub(crate) use event::WithHold;
+pub use event::{LeaseEvent, LeaseObserver, LeaseRecord, LeaseRef, RevocationDetails};
 
 /// The number of shards of the lock history. Each has its own mutex, so a query does not stall
 /// callers.
@@ -40,67 +42,6 @@ const SHARD_COUNT: usize = 32;
 /// Each shard has two caches, which makes 4,096 names over all shards. With the maximum number of
 /// events per name, the history uses about 10 MB.
 const MAX_NAMES_PER_CACHE: NonZeroUsize = NonZeroUsize::new(64).expect("the capacity is non-zero");
-
-/// A change in a lease's lifecycle, recorded in the history and the audit log.
-#[derive(Clone, Copy, Debug)]
-pub enum LeaseEvent<'a> {
-    /// The lease was granted and delivered to its holder.
-    Granted {
-        /// The lease's lifetime without renewal.
-        ttl: Ttl,
-        /// The holder's owner label.
-        owner: Option<&'a OwnerLabel>,
-        /// The time between the request and the grant.
-        waited: Duration,
-        /// Whether the lock was handed over directly from the previous holder.
-        handed_over: bool,
-    },
-    /// The lease was moved to a new lock ID, for example by another session. The field is the
-    /// previous lock ID.
-    Adopted(&'a LockId),
-    /// The lease was renewed.
-    Renewed,
-    /// The holder released the lease.
-    Released,
-    /// The holder tried to release the lease after it had already ended.
-    ReleasedTooLate,
-    /// The lease ended or could not be renewed, for the given reason.
-    Lost(&'static str),
-}
-
-impl<'a> LeaseEvent<'a> {
-    /// Returns the lock ID that is no longer renewed after this event for the lease `id`.
-    pub fn ended_id(self, id: &'a LockId) -> Option<&'a LockId> {
-        match self {
-            Self::Released | Self::Lost(_) => Some(id),
-            Self::Adopted(before) => Some(before),
-            Self::Granted { .. } | Self::Renewed | Self::ReleasedTooLate => None,
-        }
-    }
-}
-
-/// A receiver of one caller's lease events, such as the audit log.
-pub trait LeaseObserver: Send + Sync {
-    /// Handles an event for the lease `id`. `hold` is the time for which a grant or release keeps
-    /// the lock unavailable without a renewed lease.
-    fn on_event(&self, id: &LockId, event: LeaseEvent<'_>, hold: Option<Duration>);
-
-    /// Handles a renewal that has made the lease `id` valid for `validity` from now.
-    fn sees_renewal(&self, id: &LockId, validity: Duration);
-}
-
-/// An observer that adds the length of a hold to the events that it passes on.
-pub(crate) struct WithHold<'a>(pub &'a dyn LeaseObserver, pub Duration);
-
-impl LeaseObserver for WithHold<'_> {
-    fn on_event(&self, id: &LockId, event: LeaseEvent<'_>, _: Option<Duration>) {
-        self.0.on_event(id, event, Some(self.1));
-    }
-
-    fn sees_renewal(&self, id: &LockId, validity: Duration) {
-        self.0.sees_renewal(id, validity);
-    }
-}
 
 type HistoryCache = LruCache<LockName, RecentLockEvents, FxBuildHasher>;
 
@@ -213,6 +154,18 @@ impl LockHistory {
             || self.shard(name).find(name, lease, &[LockActivityKind::Released]).is_some()
     }
 
+    /// Returns the token of a lease and the time since its grant, if the history has the grant.
+    fn grant_of(
+        &self,
+        name: &LockName,
+        lease: &LockValue,
+        now: Instant,
+    ) -> Option<(Option<Token>, Duration)> {
+        let kinds = [LockActivityKind::Granted, LockActivityKind::HandedOver];
+        let shard = self.shard(name);
+        shard.find(name, lease, &kinds).map(|grant| (grant.token, self.age(grant.at, now)))
+    }
+
     fn moment(&self, at: Instant) -> CompactInstant {
         CompactInstant::at(at.saturating_duration_since(self.began))
     }
@@ -282,75 +235,71 @@ impl Coordinator {
         id.requested_keys().any(|(name, value)| self.history.is_released(name, value))
     }
 
-    /// Passes a lease event to `observer` and records it in the history at time `at`. Ignores the
-    /// loss of a lease that its holder has released.
-    pub fn record_event(
+    /// Passes the event of a delivered grant to `observer` and the history.
+    pub(crate) fn record_event(
         &self,
         id: &LockId,
-        lease_event: LeaseEvent<'_>,
+        event: LeaseEvent<'_>,
         at: Instant,
         observer: &dyn LeaseObserver,
     ) {
-        if matches!(lease_event, LeaseEvent::Lost(_)) && self.is_released(id) {
-            return;
-        }
+        let record = LeaseRecord::new(LeaseRef::Id(id), event, at);
+        observer.on_event(&record);
+        self.add_to_history(&record);
+    }
 
-        observer.on_event(id, lease_event, None);
-        if matches!(lease_event, LeaseEvent::Renewed) && id.mode == HoldMode::Shared {
-            // A shared lock can have more holders than the history retains. Their renewals would
-            // then look like adoptions of unknown leases.
-            return;
-        }
+    /// Adds a lease event to the history of each of the lease's lock names.
+    pub(crate) fn add_to_history(&self, record: &LeaseRecord<'_>) {
+        let Some(kind) = activity_kind(record) else { return };
+        let at = self.history.moment(record.at);
+        let (token, lasted) = self.token_and_duration(record);
 
-        let (kind, detail) = match lease_event {
-            LeaseEvent::Granted { handed_over: false, .. } => (LockActivityKind::Granted, None),
-            LeaseEvent::Granted { handed_over: true, .. } => (LockActivityKind::HandedOver, None),
-            LeaseEvent::Adopted(_) | LeaseEvent::Renewed => (LockActivityKind::Adopted, None),
-            LeaseEvent::Released => (LockActivityKind::Released, None),
-            LeaseEvent::ReleasedTooLate => (LockActivityKind::Lost, Some("released too late")),
-            LeaseEvent::Lost(why) => (LockActivityKind::Lost, Some(why)),
-        };
-        let lasted = match lease_event {
-            LeaseEvent::Granted { waited, .. } => waited,
-            _ => self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default(),
-        };
-
-        let at = self.history.moment(at);
-        let detail = detail.map(Arc::from);
-        for (name, value) in id.requested_keys() {
-            let detail = match lease_event {
-                LeaseEvent::Adopted(before) => previous_lease_id(before, name),
-                _ => detail.clone(),
-            };
+        let add = |(name, value): (&LockName, &LockValue)| {
             let subject = LockEventSubject::Lease(value.clone());
-            self.history.add(
-                name,
-                LockActivity { kind, at, subject, token: id.token, lasted, detail, count: 1 },
-            );
+            let detail = event_detail(record.event, name);
+            self.history
+                .add(name, LockActivity { kind, at, subject, token, lasted, detail, count: 1 });
+
+            if let Some(hold) = self.describe_hold(record) {
+                self.describe_last_event(name, value, hold);
+            }
+        };
+        match record.lease {
+            LeaseRef::Id(id) => id.requested_keys().for_each(add),
+            LeaseRef::Key(name, value) => add((name, value)),
         }
+    }
+
+    /// Returns an event's [`HistoryEntry::token`] and [`HistoryEntry::lasted`].
+    fn token_and_duration(&self, record: &LeaseRecord<'_>) -> (Option<Token>, Duration) {
+        let token = record.lease.id().and_then(|id| id.token);
+        match (record.event, record.lease) {
+            (LeaseEvent::Granted { waited, .. }, _) => (token, waited),
+            (LeaseEvent::Revoked(revocation), _) => (token, revocation.left),
+            (LeaseEvent::HoldChanged { .. }, _) => (token, Duration::ZERO),
+            (_, LeaseRef::Id(id)) => {
+                (token, self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default())
+            }
+            (_, LeaseRef::Key(name, value)) => {
+                self.history.grant_of(name, value, record.at).unwrap_or_default()
+            }
+        }
+    }
+
+    /// Describes the hold that an event has set, if there is one.
+    fn describe_hold(&self, record: &LeaseRecord<'_>) -> Option<String> {
+        let hold = record.hold?;
+        Some(match record.event {
+            LeaseEvent::HoldChanged { peer, reason } => {
+                format!("changed {}", self.hold_terms(hold, peer, reason))
+            }
+            _ => format!("the lock stays unavailable until {}", self.hold_end(hold)),
+        })
     }
 
     /// Adds `detail` to the event that was just recorded for the lease with this value.
     pub(crate) fn describe_last_event(&self, name: &LockName, lease: &LockValue, detail: String) {
         self.history.shard(name).describe_last(name, lease, detail.into());
-    }
-
-    /// Records a change to a long hold in the lock's history.
-    ///
-    /// A long hold is a lock key that outlives its lease. The entry is a `Granted` event with the
-    /// text `detail`.
-    pub(crate) fn record_hold_change(&self, name: &LockName, lease: &LockValue, detail: String) {
-        let event = LockActivity {
-            kind: LockActivityKind::Granted,
-            at: self.history.moment(self.env.now()),
-            subject: LockEventSubject::Lease(lease.clone()),
-            token: None,
-            lasted: Duration::ZERO,
-            detail: None,
-            count: 1,
-        };
-        self.history.add(name, event);
-        self.describe_last_event(name, lease, detail);
     }
 
     /// Records that a caller waited for a lock without getting it.
@@ -371,43 +320,6 @@ impl Coordinator {
             count: 1,
         };
         self.history.add(name, event);
-    }
-
-    /// Records in the lock history that a lease was revoked.
-    ///
-    /// `why` states who revoked the lease and why. `left` is how long the holder might still rely
-    /// on it.
-    pub fn record_revocation(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
-        let event = LockActivity {
-            kind: LockActivityKind::Revoked,
-            at: self.history.moment(self.env.now()),
-            subject: LockEventSubject::Lease(lease.clone()),
-            token: None,
-            lasted: left,
-            detail: Some(why.into()),
-            count: 1,
-        };
-        self.history.add(name, event);
-    }
-
-    /// Records that a drop-in has released a lease without its lock ID. The hold time is zero unless
-    /// this history has the grant.
-    pub(crate) fn record_release_by_token(&self, name: &LockName, lease: &LockValue) {
-        let now = self.env.now();
-        let mut shard = self.history.shard(name);
-        let grant =
-            shard.find(name, lease, &[LockActivityKind::Granted, LockActivityKind::HandedOver]);
-
-        let event = LockActivity {
-            kind: LockActivityKind::Released,
-            at: self.history.moment(now),
-            subject: LockEventSubject::Lease(lease.clone()),
-            token: grant.and_then(|grant| grant.token),
-            lasted: grant.map_or(Duration::ZERO, |grant| self.history.age(grant.at, now)),
-            detail: None,
-            count: 1,
-        };
-        shard.add(name, event);
     }
 
     /// Adds a lease to this proxy's lease cache.
@@ -500,6 +412,42 @@ impl Coordinator {
             .map(|(name, event)| history_entry(name, event, |at| self.history.age(at, now)))
             .collect();
         HistoryQueryResult { events, reaches_back: self.history.age(since, now) }
+    }
+}
+
+/// Returns the kind of an event's history entry, or `None` if the history omits the event.
+fn activity_kind(record: &LeaseRecord<'_>) -> Option<LockActivityKind> {
+    let is_shared = record.lease.id().is_some_and(|id| id.mode == HoldMode::Shared);
+    Some(match record.event {
+        LeaseEvent::Granted { handed_over: true, .. } => LockActivityKind::HandedOver,
+        LeaseEvent::Granted { .. } | LeaseEvent::HoldChanged { .. } => LockActivityKind::Granted,
+        LeaseEvent::RenewedInSession => return None,
+        // A shared lock can have more holders than the history retains. Their renewals would then
+        // look like adoptions of unknown leases.
+        LeaseEvent::Renewed if is_shared => return None,
+        // The history drops this entry if it already knows the lease.
+        LeaseEvent::Adopted(_) | LeaseEvent::Renewed => LockActivityKind::Adopted,
+        LeaseEvent::Released | LeaseEvent::ReleasedByToken(_) => LockActivityKind::Released,
+        LeaseEvent::ReleasedTooLate | LeaseEvent::Lost(_) => LockActivityKind::Lost,
+        LeaseEvent::Revoked(_) => LockActivityKind::Revoked,
+    })
+}
+
+/// Returns the [`HistoryEntry::detail`] of an event for the lock `name`.
+fn event_detail(event: LeaseEvent<'_>, name: &LockName) -> Option<Arc<str>> {
+    match event {
+        LeaseEvent::Adopted(before) => previous_lease_id(before, name),
+        LeaseEvent::ReleasedTooLate => Some("released too late".into()),
+        LeaseEvent::Lost(why) => Some(why.into()),
+        LeaseEvent::Revoked(RevocationDetails { by, reason, .. }) => {
+            Some(format!("by {by}: {reason}").into())
+        }
+        LeaseEvent::Granted { .. }
+        | LeaseEvent::Renewed
+        | LeaseEvent::RenewedInSession
+        | LeaseEvent::Released
+        | LeaseEvent::ReleasedByToken(_)
+        | LeaseEvent::HoldChanged { .. } => None,
     }
 }
 
