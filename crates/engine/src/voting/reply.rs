@@ -93,6 +93,17 @@ pub enum Reply {
     ///
     /// The values are in request order. A missing key has an empty value.
     Notes(Vec<(Arc<str>, u64)>),
+    /// The ballot that decides whether a migration commits or aborts.
+    Ballot {
+        /// The version of the routing table that started the migration, or 0 if there is no ballot.
+        number: u64,
+        /// The counter in favour of a commit.
+        commit: u32,
+        /// The counter in favour of an abort.
+        abort: u32,
+        /// The time for which the node has stored that routing table.
+        age: Duration,
+    },
     /// The node's replication state and the input of the safety checks, from `INFO`.
     Replication(ReplicationInfo, Box<ServerState>),
     /// The `run_id` of the process that a replica has followed. Empty if there is none.

@@ -24,22 +24,6 @@ pub struct CommitVoteCounters {
 }
 
 impl CommitVoteCounters {
-    /// Parses a node's reply to a request that reads and updates a migration's commit and abort
-    /// counters.
-    ///
-    /// Returns the version of the routing table that started the migration, the ballot, and the
-    /// time for which the node has stored that table.
-    pub fn from_reply(reply: &Reply) -> Option<(u64, Self, Duration)> {
-        let Reply::Notes(notes) = reply else { return None };
-        let (text, age_ms) = notes.first()?;
-
-        let mut numbers = text.split(' ');
-        let number = numbers.next()?.parse().ok()?;
-        let commit = numbers.next()?.parse().ok()?;
-        let abort = numbers.next()?.parse().ok()?;
-        Some((number, Self { commit, abort }, Duration::from_millis(*age_ms)))
-    }
-
     /// Merges two pairs of counters by taking the maximum of each counter.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
@@ -120,13 +104,12 @@ impl CommitVoteTally {
 
     /// Records a node's reply, which counts only if `vote` is `Some`.
     pub fn record(&mut self, node: NodeIndex, reply: &Reply, vote: Option<MembershipProof>) {
-        let stored = match CommitVoteCounters::from_reply(reply) {
-            Some((number, ballot, age)) if number == self.number => {
-                NodeCommitVote::Stored(ballot, age)
+        let stored = match *reply {
+            Reply::Ballot { number, commit, abort, age } if number == self.number => {
+                NodeCommitVote::Stored(CommitVoteCounters { commit, abort }, age)
             }
-            // A later migration has replaced the ballot, so this proxy's table is outdated.
-            Some((number, ..)) if number > self.number => NodeCommitVote::NoReply,
-            _ if matches!(reply, Reply::Notes(_)) => NodeCommitVote::Missing,
+            Reply::Ballot { number, .. } if number < self.number => NodeCommitVote::Missing,
+            // If a later migration has replaced the ballot, this proxy's table is outdated.
             _ => NodeCommitVote::NoReply,
         };
         self.replies.record(node, stored, vote);

@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use proptest::prelude::*;
 
 use super::*;
@@ -36,7 +34,7 @@ fn stored(
     CommitVoteCounters { commit, abort }: CommitVoteCounters,
     age: Duration,
 ) -> Reply {
-    Reply::Notes(vec![(Arc::from(format!("{number} {commit} {abort}")), age.as_millis() as u64)])
+    Reply::Ballot { number, commit, abort, age }
 }
 
 #[test]

@@ -34,11 +34,11 @@ pub struct Ballot {
 }
 
 impl CallReply for Ballot {
-    const FORMAT: ReplyFormat = ReplyFormat::Entries;
+    const FORMAT: ReplyFormat = ReplyFormat::Ballot;
 
     fn from_reply(reply: Reply) -> Option<Self> {
-        let (number, counters, _) = CommitVoteCounters::from_reply(&reply)?;
-        Some(Self { number, counters })
+        let Reply::Ballot { number, commit, abort, .. } = reply else { return None };
+        Some(Self { number, counters: CommitVoteCounters { commit, abort } })
     }
 }
 

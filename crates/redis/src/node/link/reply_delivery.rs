@@ -124,6 +124,7 @@ impl NodeLink {
             | Reply::Scanned { .. }
             | Reply::Slots { .. }
             | Reply::Notes(_)
+            | Reply::Ballot { .. }
             | Reply::Replication(..)
             | Reply::ReplicaFlag(_)
             | Reply::Unknown(_) => reply,

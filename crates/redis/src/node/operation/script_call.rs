@@ -123,6 +123,8 @@ pub enum ReplyFormat {
     Entries,
     /// A cursor and locks, as `scan.lua` describes.
     Locks,
+    /// A ballot and its age, as `migration_ballot.lua` describes.
+    Ballot,
 }
 
 /// A call of a Lua function by its name.

@@ -1,6 +1,7 @@
 //! Decodes the replies of the Lua scripts. [`super::script_args`] encodes their arguments.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use redlock_types::text;
 use redlockd_engine::lease::{Ttl, resync_guard};
@@ -186,6 +187,12 @@ fn entry(op: &Operation, raw: RespValue) -> Reply {
             RespValue::List(list),
         ) => decode_entries(&list),
         (
+            Operation::Call(ScriptCall { reply_format: ReplyFormat::Ballot, .. }),
+            RespValue::List(list),
+        ) => decode_ballot(&list).unwrap_or_else(|| {
+            server_error("unexpected reply from Redis when reading a migration's ballot".to_owned())
+        }),
+        (
             Operation::Scan { .. }
             | Operation::Call(ScriptCall { reply_format: ReplyFormat::Locks, .. }),
             RespValue::List(list),
@@ -262,6 +269,17 @@ fn parse_buckets(list: &[RespValue]) -> Option<Reply> {
 fn parse_bucket(text: &str) -> Option<(u16, u64)> {
     let (bucket, number) = text.split_once('=')?;
     Some((bucket.parse().ok()?, number.parse().ok()?))
+}
+
+fn decode_ballot(list: &[RespValue]) -> Option<Reply> {
+    let [RespValue::Bytes(text), RespValue::Integer(age_ms)] = list else { return None };
+    let mut numbers = str::from_utf8(text).ok()?.split(' ');
+    Some(Reply::Ballot {
+        number: numbers.next()?.parse().ok()?,
+        commit: numbers.next()?.parse().ok()?,
+        abort: numbers.next()?.parse().ok()?,
+        age: Duration::from_millis(time_left(*age_ms).unwrap_or_default()),
+    })
 }
 
 /// Decodes a reply that lists texts, each with its remaining TTL.
