@@ -4,8 +4,7 @@
 -- KEYS   scan: the key prefix
 --        scan_holders: the lock key
 --        the others: unused
--- ARGV   scan: the SCAN cursor (0 to start), then 1 to list every shared holder or 0 to list only the
---        one that expires last
+-- ARGV   scan: the SCAN cursor (0 to start). It lists only the shared holder that expires last.
 --        scan_prefix: the key prefix and the SCAN cursor. It lists every shared holder.
 --        read_keys, read_locks: the list of keys. Only read_locks lists every shared holder.
 --        scan_holders: the expiry of the last holder on the previous page (0 to start)
@@ -83,13 +82,13 @@ local function scan_locks(prefix, cursor, all)
     for _, key in ipairs(scanned[2]) do found[#found + 1] = key end
     if cursor == '0' or #found >= enough_keys then break end
   end
-  return {cursor, describe_keys(found, all == '1', holder_page_size)}
+  return {cursor, describe_keys(found, all, holder_page_size)}
 end
 
-arity.scan = 2
-operations.scan = scan_locks
+arity.scan = 1
+operations.scan = function(prefix, cursor) return scan_locks(prefix, cursor, false) end
 
-operations.scan_prefix = function(_, prefix, cursor) return scan_locks(prefix, cursor, '1') end
+operations.scan_prefix = function(_, prefix, cursor) return scan_locks(prefix, cursor, true) end
 
 operations.read_keys = function(_, lock_keys) return {'0', describe_keys(lock_keys)} end
 

@@ -30,7 +30,7 @@ async fn scan(connection: &dyn Connection, config: &ProxyConfig, found: &mut BTr
     let mut from = Arc::from("0");
 
     for _ in 0..MAX_STEPS {
-        let step = Operation::Scan { key: prefix.into(), from, all: false };
+        let step = Operation::Scan { key: prefix.into(), from };
         let Ok(mut batch) = call(connection, &[step]).await else { return };
         let Some(Reply::Scanned { next, locks }) = batch.replies.pop() else { return };
 

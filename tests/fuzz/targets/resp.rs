@@ -54,7 +54,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         Operation::ReadCounters { key: key(), from: "0".into() },
         Operation::Slots { key: key(), slots: 3, request: "".into() },
         notes::read(&[key()]).into(),
-        Operation::Scan { key: key(), from: "0".into(), all: false },
+        Operation::Scan { key: key(), from: "0".into() },
     ]
 });
 

@@ -15,7 +15,7 @@ type Locks = BTreeMap<String, StoredLock>;
 const MAX_PAGE_SIZE: usize = 300;
 
 fn scan(prefix: &str, from: Arc<str>) -> Operation {
-    Operation::Scan { key: prefix.into(), from, all: false }
+    Operation::Scan { key: prefix.into(), from }
 }
 
 /// Scans all locks with a prefix, calling `between_pages` between pages. Returns the locks and the

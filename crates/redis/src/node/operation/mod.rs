@@ -239,15 +239,13 @@ pub enum Operation {
         /// The Redis key to read.
         key: Key,
     },
-    /// Reads one page of the locks whose keys have a given prefix.
+    /// Reads one page of the locks whose keys have a given prefix. A shared lock shows only the
+    /// holder that expires last.
     Scan {
         /// The key prefix to match.
         key: Key,
         /// The `SCAN` cursor, `0` for the first page.
         from: Arc<str>,
-        /// Whether to list every holder of a shared lock, instead of only the one that expires
-        /// last.
-        all: bool,
     },
     /// Reads which slots of a semaphore are taken.
     Slots {

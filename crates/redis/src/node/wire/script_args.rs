@@ -192,7 +192,7 @@ fn encode_one<'a>(op: &'a Operation, args: &mut Vec<ScriptArg<'a>>) {
             args.extend([text(new), ms_or_zero(ttl), text(old)])
         }
         Operation::ReadCounters { from, .. } => args.push(Text(from)),
-        Operation::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
+        Operation::Scan { from, .. } => args.push(Text(from)),
         Operation::Slots { slots, request, .. }
         | Operation::EstimateSlots { slots, request, .. } => {
             args.extend([Number(u64::from(*slots)), Text(request)])

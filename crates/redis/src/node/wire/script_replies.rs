@@ -478,7 +478,7 @@ mod tests {
             lock(b"lock:b", -1),
         ]
         .concat();
-        let scan = Operation::Scan { key: "lock:".into(), from: "0".into(), all: false };
+        let scan = Operation::Scan { key: "lock:".into(), from: "0".into() };
         let decode_one = |raw| {
             decode_batch(&[ScriptStep::Run(&scan)], reply(vec![raw])).unwrap().replies.remove(0)
         };

@@ -192,7 +192,7 @@ impl NodeLockScan<'_> {
         let Some(from) = self.cursor.take() else { return Ok(None) };
         let key = self.key.clone();
         let op = match &self.target {
-            ScanTarget::Prefix => Operation::Scan { key, from, all: false },
+            ScanTarget::Prefix => Operation::Scan { key, from },
             ScanTarget::Holders => locks::scan_holders(key, from).into(),
             ScanTarget::Keys(keys) => locks::read_keys(key, keys).into(),
         };
