@@ -22,6 +22,7 @@ from . import clock
 from .coroutines import Wait
 from .errors import CLOSED, Unavailable
 from .interrupts import reraise_interrupt
+from .threads import create_thread
 
 
 class Task[T]:
@@ -130,7 +131,7 @@ class Scheduler:
         """Starts a thread. This changes no state, so an interrupt cannot leave it half done."""
         try:
             resources = selectors.DefaultSelector(), *socket.socketpair()
-            threading.Thread(target=self._run, args=resources, name="redlockd", daemon=True).start()
+            create_thread("redlockd", self._run, *resources).start()
         except (OSError, RuntimeError) as error:
             reraise_interrupt(error)
             raise Unavailable(f"failed to start the thread that renews leases: {error}") from None

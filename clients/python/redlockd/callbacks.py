@@ -4,12 +4,12 @@ import inspect
 import logging
 import os
 import queue
-import threading
 from collections.abc import Callable
 from typing import Any
 
 from .errors import Error, Lost
 from .interrupts import reraise_interrupt
+from .threads import create_thread
 
 OnLost = Callable[[Lost], object]
 OnRenewalError = Callable[[str, Error], object]
@@ -62,7 +62,7 @@ class CallbackThread:
             del call
 
     def _start_thread(self, function: Callable[..., None], *arguments: object) -> None:
-        threading.Thread(target=function, args=arguments, name=f"redlockd-{self._name}", daemon=True).start()
+        create_thread(f"redlockd-{self._name}", function, *arguments).start()
 
     def _call(self, callback: Callable[..., object], arguments: tuple[object, ...]) -> None:
         try:

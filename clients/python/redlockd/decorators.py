@@ -2,12 +2,16 @@
 
 import contextlib
 import inspect
+import sys
+import threading
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
 from .errors import Invalid, Unavailable
+from .lease import BaseLease
 
 #: A lock name, or a function that receives the decorated function's arguments and returns one.
 Name = str | Callable[..., str]
@@ -25,26 +29,73 @@ _DEFERRED_BODIES = (
     contextlib.AbstractAsyncContextManager,
 )
 
-#: The lease of the innermost decorated function that is running.
-decorated_lease: ContextVar[object] = ContextVar("redlockd.lease", default=None)
+
+@dataclass(slots=True)
+class _Call:
+    """One call of a decorated function, or one step of a decorated generator."""
+
+    lease: BaseLease
+    thread: threading.Thread = field(default_factory=threading.current_thread)
+    is_running: bool = True
+
+    def encloses_caller(self) -> bool:
+        """Returns whether code that finds this call in its context is part of the call."""
+        # A copy of the context, such as a task's, can outlive the call.
+        if not self.is_running and self.lease._is_released:
+            return False
+        # A pool's thread inherits the context of the call that starts it, and then serves others.
+        return self.thread is threading.current_thread() or not _is_context_inherited()
+
+
+# The innermost call of a decorated function.
+_current_call: ContextVar[_Call | None] = ContextVar("redlockd.lease", default=None)
+
+_context_marker: ContextVar[bool] = ContextVar("redlockd.marker")
+
+
+def _is_context_inherited() -> bool:
+    """Returns whether the caller runs in the context that its thread received from its creator.
+
+    That is false inside `Context.run`, with which `asyncio.to_thread` passes a context on purpose.
+    """
+    if not sys.flags.thread_inherit_context:
+        return False
+    # Python does not expose the current context, so this tests where a new value appears.
+    with _context_marker.set(True):
+        return _context_marker in (getattr(threading.current_thread(), "_context", None) or ())
 
 
 def find_decorated_lease[R](kind: type[R]) -> R:
-    """Returns `decorated_lease`. Raises `Invalid` unless it is of the class `kind`."""
-    lease = decorated_lease.get()
-    if not isinstance(lease, kind):
-        raise Invalid("current_lease needs a running function that is decorated with `locked` from the same module")
-    return lease
+    """Returns the lease of the enclosing call. Raises `Invalid` unless it is of the class `kind`."""
+    call = _current_call.get()
+    if call is None or not call.encloses_caller() or not isinstance(call.lease, kind):
+        raise Invalid(
+            "current_lease needs a running function that is decorated with `locked` from the same module; "
+            "pass the lease to other threads as an argument"
+        )
+    return call.lease
 
 
-def call_with_lease[R](lease: object, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
-    """Calls a function while `decorated_lease` is `lease`."""
-    outer = decorated_lease.get()
+def call_with_lease[R](lease: BaseLease, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
+    """Calls a function, in which `current_lease` returns `lease`."""
+    outer, call = _current_call.get(), _Call(lease)
     try:
-        decorated_lease.set(lease)
+        _current_call.set(call)
         return function(*args, **kwargs)
     finally:
-        decorated_lease.set(outer)
+        _current_call.set(outer)
+        call.is_running = False
+
+
+async def await_with_lease(lease: BaseLease, function: Callable[[], Any]) -> Any:
+    """Works like `call_with_lease`, and awaits the result."""
+    outer, call = _current_call.get(), _Call(lease)
+    try:
+        _current_call.set(call)
+        return await function()
+    finally:
+        _current_call.set(outer)
+        call.is_running = False
 
 
 def resolve_name(name: Name, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:

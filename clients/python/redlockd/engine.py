@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -307,6 +308,15 @@ def _after_fork() -> None:
     for engine in list(_engines):
         engine.close_inherited()
     _engines.clear()
+    # `multiprocessing` clears the exit hooks of its child after this function, and then runs its own
+    # fork hooks. It has always imported this module by then.
+    if util := sys.modules.get("multiprocessing.util"):
+        util.register_after_fork(_at_exit, _restore_exit_hook)
+
+
+def _restore_exit_hook(hook: Callable[[], None]) -> None:
+    atexit.unregister(hook)  # A grandchild runs this once for each fork.
+    atexit.register(hook)
 
 
 def _at_exit() -> None:

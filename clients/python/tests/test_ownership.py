@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 import gc
 import sys
@@ -209,6 +210,26 @@ class Generators(FakeServiceTestCase):
         self.assertEqual(
             scheduled_once("job", at_most_every=1, client=self.locks)(redlockd.current_lease)().name, "job"
         )
+
+    def test_copied_context_has_no_lease_after_its_call(self):
+        context = self.locks.locked("a")(contextvars.copy_context)()
+        self.assertRaises(redlockd.Invalid, context.run, redlockd.current_lease)
+
+    def test_copied_context_keeps_the_lease_between_the_steps_of_a_generator(self):
+        @self.locks.locked("a")
+        def contexts():
+            yield contextvars.copy_context()
+
+        for context in contexts():
+            self.assertEqual(context.run(redlockd.current_lease).name, "a")
+
+    def test_running_function_keeps_its_current_lease_after_an_early_release(self):
+        @self.locks.locked("a")
+        def work():
+            redlockd.current_lease().release()
+            return redlockd.current_lease()
+
+        self.assertFalse(work().is_valid)
 
     def test_bodies_that_would_run_unlocked_are_rejected(self):
         def generator(*unused):

@@ -6,9 +6,11 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import textwrap
 import time
 import unittest
+from pathlib import Path
 
 from mock_case import CONTENDED, LONG_CALL_TIMEOUT, override
 from mock_proxy import Mock, granted, lock_service, until
@@ -25,6 +27,9 @@ HOLD_GIL = """
 
 
 class ProcessTest(unittest.TestCase):
+    #: Options of the interpreter.
+    flags = ()
+
     def setUp(self):
         self.server = Mock(lock_service)
         self.addCleanup(self.server.__exit__)
@@ -40,7 +45,8 @@ class ProcessTest(unittest.TestCase):
         streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         environment = {**os.environ, "REDLOCKD_SERVER": self.server.url}
         # Recent Python versions warn when a multi-threaded program forks.
-        command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", head + textwrap.dedent(program)]
+        flags = ("-W", "ignore::DeprecationWarning", *self.flags)
+        command = [sys.executable, *flags, "-c", head + textwrap.dedent(program)]
         process = subprocess.Popen(command, **streams, text=True, env=environment)
         self.addCleanup(process.communicate)
         self.addCleanup(process.kill)
@@ -124,6 +130,91 @@ class Fork(ProcessTest):
         self.assertEqual(self.server.open_connections(), 1)
         program.kill()
         until("the connection to close", lambda: self.server.open_connections() == 0)
+
+
+class Concurrency(ProcessTest):
+    def test_exit_of_a_multiprocessing_child_releases_its_leases_after_its_own_exit_hooks(self):
+        directory = self.enterContext(tempfile.TemporaryDirectory())
+        Path(directory, "job.py").write_text(
+            "import atexit, redlockd\n"
+            "def work():\n"
+            "    atexit.register(lambda: print(lease.is_valid, flush=True))\n"
+            "    lease = redlockd.try_lock('a', ttl=60)\n"
+        )
+        printed = self.run_to_end(f"""
+            import multiprocessing, sys
+            sys.path.append({directory!r})
+            import job
+            multiprocessing.set_forkserver_preload(["redlockd"])
+            for method in "fork", "forkserver", "spawn":
+                child = multiprocessing.get_context(method).Process(target=job.work)
+                child.start()
+                child.join()
+        """)
+        self.assertEqual(printed, ["True"] * 3)
+        self.assertEqual(len(self.server.messages("Release")), 3)
+
+    def test_subinterpreter_gets_invalid(self):
+        job = textwrap.dedent(f"""
+            import asyncio, redlockd
+            def lock(**settings):
+                with redlockd.Client({self.server.url!r}, **settings) as client, client.lock("a", on_lost=print):
+                    pass
+            async def lock_async():
+                async with redlockd.aio.Client({self.server.url!r}) as client, client.lock("a"):
+                    pass
+            for call in lock, lambda: lock(renew_in="process"), lambda: asyncio.run(lock_async()):
+                try:
+                    call()
+                except redlockd.Invalid as error:
+                    print("subinterpreter" in str(error), flush=True)
+        """)
+        printed = self.run_to_end(f"""
+            from concurrent.futures import InterpreterPoolExecutor
+            with InterpreterPoolExecutor(1) as pool:
+                pool.submit(exec, {job!r}, {{}}).result()
+        """)
+        self.assertEqual(printed, ["True"] * 3)
+
+
+class InheritedContext(ProcessTest):
+    """Each thread starts with a copy of its creator's context, as in a free-threaded build."""
+
+    flags = ("-X", "thread_inherit_context=1")
+    prelude = textwrap.dedent("""
+        import asyncio, contextvars, queue
+        from concurrent.futures import ThreadPoolExecutor
+        def name():
+            try:
+                return redlockd.current_lease().name
+            except redlockd.Invalid:
+                return "Invalid"
+    """)
+
+    def test_pool_thread_has_a_lease_only_in_a_context_that_it_is_given(self):
+        program = """
+            pool = ThreadPoolExecutor(1)
+            def step():
+                print(pool.submit(name).result(), pool.submit(contextvars.copy_context().run, name).result())
+            @client.locked("first")
+            def first():
+                step()
+                client.locked("overlapping")(step)()
+            first()
+            pool.submit(client.locked("own")(lambda: print(name()))).result()
+            client.locked("later")(step)()
+        """
+        printed = self.run_to_end(program, self.prelude)
+        self.assertEqual(printed, ["Invalid", "first", "Invalid", "overlapping", "own", "Invalid", "later"])
+
+    def test_callback_does_not_run_in_the_context_of_the_first_caller(self):
+        program = """
+            request, seen = contextvars.ContextVar("request", default="none"), queue.Queue()
+            request.set("first")
+            client.lock("a", on_lost=lambda error: seen.put(request.get())).acquire().detach()
+            print(seen.get())
+        """
+        self.assertEqual(self.run_to_end(program, self.prelude), ["none"])
 
 
 class Imports(ProcessTest):
