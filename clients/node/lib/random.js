@@ -5,6 +5,7 @@
 import { randomFillSync } from "node:crypto";
 import { openSync, readSync } from "node:fs";
 
+export const RANDOM_DEVICE = "/dev/urandom";
 const ID_BYTES = 16;
 
 const id = Buffer.alloc(ID_BYTES);
@@ -18,7 +19,7 @@ let device;
 function readDevice() {
   if (process.platform === "win32") return false;
   try {
-    device ??= openSync("/dev/urandom", "r");
+    device ??= openSync(RANDOM_DEVICE, "r");
     return readSync(device, id, 0, ID_BYTES, null) === ID_BYTES;
   } catch {
     return false;

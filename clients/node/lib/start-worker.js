@@ -1,8 +1,11 @@
-// Starts the worker thread with the program's `NODE_OPTIONS`, but without its preloads.
+// Starts the worker thread with the program's permissions and `NODE_OPTIONS`, but without its preloads.
 
 import { Worker } from "node:worker_threads";
 
 import WORKER_SOURCE from "../generated/worker-source.cjs";
+import { workerPermissionFlags } from "./permissions.js";
+
+/** @import { Credentials } from "./types.js" */
 
 /** The options that would load the program's code in the worker, or change how its own is loaded. */
 const LOADER_OPTIONS = ["-r", "--require", "--import", "--loader", "--experimental-loader", "--input-type"];
@@ -25,14 +28,15 @@ export function withoutOptions(options, names) {
   return kept?.join(" ") ?? "";
 }
 
-/** @type {(workerData: object) => Worker} */
+/** @type {(workerData: { servers: string[], credentials: Credentials, [setting: string]: unknown }) => Worker} */
 export function startWorker(workerData) {
+  const execArgv = workerPermissionFlags(workerData);
   let options = withoutOptions(process.env.NODE_OPTIONS ?? "", LOADER_OPTIONS);
   for (;;) {
     try {
       // The source is a string, because bundlers do not copy a worker's file. Do not inherit Node's
       // flags: those of a program run with `--eval` would break the worker.
-      return new Worker(WORKER_SOURCE, { eval: true, name: "redlockd", workerData, execArgv: [], env: { ...process.env, NODE_OPTIONS: options } });
+      return new Worker(WORKER_SOURCE, { eval: true, name: "redlockd", workerData, execArgv, env: { ...process.env, NODE_OPTIONS: options } });
     } catch (error) {
       const { code, message } = /** @type {NodeJS.ErrnoException} */ (error);
       if (code !== "ERR_WORKER_INVALID_EXEC_ARGV" || !options) throw error;
