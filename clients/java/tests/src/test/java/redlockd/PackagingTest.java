@@ -1,11 +1,20 @@
 package redlockd;
 
+import static java.util.stream.Collectors.toMap;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.junit.jupiter.api.Assumptions.assumeTrue;
 
 import java.io.File;
+import java.lang.module.ModuleDescriptor;
+import java.lang.module.ModuleDescriptor.Provides;
+import java.lang.module.ModuleFinder;
+import java.nio.file.FileSystem;
+import java.nio.file.FileSystems;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
 import java.util.stream.Stream;
 import java.util.zip.ZipEntry;
 import java.util.zip.ZipFile;
@@ -30,6 +39,7 @@ class PackagingTest {
     try (ZipFile jar = new ZipFile(packaged("client.jar").toFile())) {
       assertThat(jar.stream().filter(entry -> !entry.isDirectory()).map(ZipEntry::getName))
           .contains("redlockd/LockClient.class")
+          .filteredOn(name -> !name.equals("module-info.class"))
           .filteredOn(
               name ->
                   !name.matches(
@@ -85,6 +95,47 @@ class PackagingTest {
         }
         """);
     assertThat(runProbe(directory, "")).doesNotContain("WARNING");
+  }
+
+  @Test
+  void moduleProvidesTheSameServicesAsTheClassPath() throws Exception {
+    Path path = packaged("client.jar");
+    Map<String, List<String>> services = new HashMap<>();
+    try (FileSystem jar = FileSystems.newFileSystem(path);
+        Stream<Path> files = Files.list(jar.getPath("META-INF/services"))) {
+      for (Path file : files.toList()) {
+        services.put(file.getFileName().toString(), Files.readAllLines(file));
+      }
+    }
+
+    ModuleDescriptor module = ModuleFinder.of(path).findAll().iterator().next().descriptor();
+    assertThat(module.provides().stream().collect(toMap(Provides::service, Provides::providers)))
+        .isEqualTo(services);
+    assertThat(module.uses()).containsAll(services.keySet());
+  }
+
+  @Test
+  void modularApplicationRequiresOnlyTheClient(@TempDir Path directory) throws Exception {
+    Files.writeString(
+        directory.resolve("module-info.java"), "module app { requires redlockd.client; }");
+    Files.writeString(
+        Files.createDirectory(directory.resolve("app")).resolve("Probe.java"),
+        """
+        package app;
+
+        class Probe {
+          void main(String[] arguments) throws Exception {
+            try (var client = redlockd.LockClient.builder().servers(arguments[0]).build()) {
+              client.lock("packaging/module").close();
+            }
+          }
+        }
+        """);
+    String modulePath = packaged("client.jar") + File.pathSeparator + packaged("slf4j-api");
+    TestCluster.run(
+        directory,
+        "java -XX:TieredStopAtLevel=1 -p '%s' app/Probe.java %s"
+            .formatted(modulePath, TestCluster.address()));
   }
 
   /** Runs Probe.java with only the client's jar and SLF4J, and returns its output. */
