@@ -1,5 +1,7 @@
 //! Tests the settings for Redis Cluster and Sentinel, and the default counter.
 
+use std::assert_matches;
+
 use super::*;
 
 const SENTINEL: &str = "redis+sentinel://:pa55@s1,s2,s3/main";
@@ -70,10 +72,8 @@ fn two_groups_cannot_share_a_cluster() {
         from_file(&text).resolve().err().unwrap_or_default()
     };
     for url in ["redis+cluster://b", "redis+cluster://b,a?slots=1"] {
-        assert!(
-            matches!(&resolve(url)[..], [error] if error.0.contains("its own Redis Cluster")),
-            "{url}"
-        );
+        assert_matches!(&resolve(url)[..], [error] if error.0.contains("its own Redis Cluster"),
+            "{url}");
     }
     assert_eq!(resolve("redis+cluster://b?slots=1"), []);
 }

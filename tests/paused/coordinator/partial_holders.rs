@@ -16,7 +16,7 @@ async fn world_with_partial_holder() -> TestCluster {
 async fn asks_last_node(world: &TestCluster) -> bool {
     let before = world.nodes[2].with(|state| state.sets);
     let failure = world.acquire(spec(10_000)).await.err().unwrap();
-    assert!(matches!(failure, AcquireError::Contended { settled: true, .. }), "{failure:?}");
+    assert_matches!(failure, AcquireError::Contended { settled: true, .. });
 
     sleep(Duration::from_millis(100)).await;
     world.nodes[2].with(|state| state.sets) > before

@@ -47,7 +47,7 @@ async fn a_retry_without_a_quorum_fails_and_does_not_flood_the_remaining_node() 
     };
 
     let failure = world.acquire(attempt(2, 30, 1)).await.err().unwrap();
-    assert!(matches!(failure, AcquireError::NoQuorum(_)), "{failure:?}");
+    assert_matches!(failure, AcquireError::NoQuorum(_));
     assert!(searches(&world) < 30, "the remaining node received {} searches", searches(&world));
 }
 

@@ -1,6 +1,8 @@
 //! Tests the retries of a caller that does not wait (`docs/design/protocol/leases.md`,
 //! "Split votes").
 
+use std::assert_matches;
+
 use redlockd_cluster::coordinator::NoQuorumCause;
 
 use super::*;
@@ -21,7 +23,7 @@ async fn a_free_lock_and_a_held_lock_cost_one_attempt() {
     let world = world(3).await;
     world.acquire(named("free", spec(10_000))).await.ok().unwrap().delivered();
     world.nodes[..2].iter().for_each(|node| node.hold("a"));
-    assert!(matches!(world.acquire(spec(10_000)).await, Err(AcquireError::Contended { .. })));
+    assert_matches!(world.acquire(spec(10_000)).await, Err(AcquireError::Contended { .. }));
     sleep(Duration::from_secs(5)).await;
     assert_eq!(sets(&world), [2; 3]);
 }
@@ -42,10 +44,7 @@ async fn a_vote_that_stays_split_is_an_error() {
         split(&world);
         let start = Instant::now();
         let failure = world.acquire(AcquireRequest { wait, ..spec(10_000) }).await.err().unwrap();
-        assert!(
-            matches!(&failure, AcquireError::NoQuorum(error) if error.cause == NoQuorumCause::SplitVote),
-            "{failure:?}"
-        );
+        assert_matches!(&failure, AcquireError::NoQuorum(error) if error.cause == NoQuorumCause::SplitVote);
         assert!(ms_since(start) < 1_000);
         assert_eq!(world.leftovers().await, [0, 1]);
     }
@@ -56,5 +55,5 @@ async fn a_holder_on_one_node_may_have_a_quorum_with_a_silent_one() {
     let world = world(3).await;
     world.nodes[0].hold("a");
     world.set_delays(&[0, 0, 60_000]);
-    assert!(matches!(world.acquire(spec(1_000)).await, Err(AcquireError::Contended { .. })));
+    assert_matches!(world.acquire(spec(1_000)).await, Err(AcquireError::Contended { .. }));
 }

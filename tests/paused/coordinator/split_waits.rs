@@ -1,6 +1,8 @@
 //! Tests of what outlasts one request of a wait (`docs/design/protocol/wait-queues.md`, "Split
 //! waits").
 
+use std::assert_matches;
+
 use super::multi_key::{multi_key_spec, releases};
 use super::*;
 
@@ -17,7 +19,7 @@ fn part(mut request: AcquireRequest, attempt: u32, further_wait: Duration) -> Ac
 }
 
 async fn wait_in_vain(world: &TestCluster, request: AcquireRequest) {
-    assert!(matches!(world.acquire(request).await, Err(AcquireError::Contended { .. })));
+    assert_matches!(world.acquire(request).await, Err(AcquireError::Contended { .. }));
     sleep(Duration::from_millis(10)).await;
 }
 

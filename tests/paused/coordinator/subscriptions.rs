@@ -3,6 +3,8 @@
 //!
 //! A node publishes nothing by itself, so deleting a key is a release that the waiter has missed.
 
+use std::assert_matches;
+
 use super::*;
 
 /// The shortest interval between two polls of a subscribed waiter.
@@ -298,7 +300,7 @@ async fn a_waiter_that_times_out_leaves_a_missed_release_to_the_head() {
 
     let brief = AcquireRequest { wait: Duration::from_millis(10), ..waiting() };
     let failure = world.acquire(brief).await.err().expect("the second waiter passed the head");
-    assert!(matches!(failure, AcquireError::Contended { .. }), "{failure:?}");
+    assert_matches!(failure, AcquireError::Contended { .. });
     assert!(!head.is_finished());
     assert!(head.await.unwrap().is_ok());
 }

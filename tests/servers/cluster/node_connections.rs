@@ -1,5 +1,7 @@
 //! Tests of the ways to connect to a node: TLS, ACL users, passwords, Unix sockets and databases.
 
+use std::assert_matches;
+
 use crate::support::certificates::Certificates;
 use crate::support::*;
 use redlockd::proto::{self, AcquireRequest, LockMode, NodeState, ReleaseOutcome, WatchEventKind};
@@ -71,10 +73,10 @@ async fn exercise_all_operations(proxy: &Proxy) {
     let first = granted(&mut client, request_for("a")).await;
     contended(&mut client, request_for("a")).await;
     let renewed = renew(&mut client, &first.lock_id, seconds(20)).await;
-    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)));
+    assert_matches!(renewed, proto::renew_response::Outcome::Renewed(_));
 
     let held = get(&mut client, "a").await;
-    assert!(matches!(held.state, Some(proto::get_response::State::Held(_))), "{held:?}");
+    assert_matches!(held.state, Some(proto::get_response::State::Held(_)), "{held:?}");
     let listed = client.list(proto::ListRequest::default()).await.unwrap().into_inner();
     assert_eq!(listed.locks.iter().map(|lock| lock.name.as_str()).collect::<Vec<_>>(), ["a"]);
     assert_eq!(release(&mut client, &first.lock_id).await, ReleaseOutcome::Released);
@@ -83,7 +85,7 @@ async fn exercise_all_operations(proxy: &Proxy) {
     let shared = granted(&mut client, request).await;
     contended(&mut client, request_for("a")).await;
     let renewed = renew(&mut client, &shared.lock_id, seconds(20)).await;
-    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)));
+    assert_matches!(renewed, proto::renew_response::Outcome::Renewed(_));
     assert_eq!(release(&mut client, &shared.lock_id).await, ReleaseOutcome::Released);
 
     let second = granted(&mut client, request_for("a")).await;
@@ -331,7 +333,7 @@ async fn a_password_rotation_loses_no_lease() {
     .await;
     proxy.wait_for_voting(3).await;
     let renewed = renew(&mut client, &held.lock_id, seconds(200)).await;
-    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+    assert_matches!(renewed, proto::renew_response::Outcome::Renewed(_));
 }
 
 #[tokio::test]

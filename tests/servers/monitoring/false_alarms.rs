@@ -1,5 +1,7 @@
 //! Tests that ordinary contention and ordinary races increase no counter that an alert watches.
 
+use std::assert_matches;
+
 use redlockd::proto::renew_response::Outcome;
 use redlockd::proto::{AcquireRequest, ReleaseOutcome};
 
@@ -15,7 +17,7 @@ fn long_request(name: &str) -> AcquireRequest {
 
 async fn assert_renewal_fails(proxy: &Proxy, lock_id: &str) {
     let outcome = renew(&mut proxy.client().await, lock_id, seconds(200)).await;
-    assert!(matches!(outcome, Outcome::Lost(_)), "{outcome:?}");
+    assert_matches!(outcome, Outcome::Lost(_));
 }
 
 async fn loss_counts(proxy: &Proxy) -> [f64; 3] {

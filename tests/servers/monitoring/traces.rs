@@ -1,5 +1,6 @@
 //! Tests OpenTelemetry tracing against an in-process OTLP collector.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
@@ -236,7 +237,7 @@ async fn caller_sampling_decision_overrides_the_sample_ratio() {
     granted(&mut client, request_for("a")).await;
     let refused =
         client.acquire(with_traceparent(request_for("a"), "01")).await.unwrap().into_inner();
-    assert!(matches!(refused.outcome, Some(proto::acquire_response::Outcome::Contended(_))));
+    assert_matches!(refused.outcome, Some(proto::acquire_response::Outcome::Contended(_)));
     drop(client);
 
     // Shut the proxies down, which flushes all their spans.

@@ -1,5 +1,6 @@
 //! Tests the Rust client with one proxy: acquiring, renewing, losing and releasing leases.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -81,11 +82,11 @@ async fn invalid_requests_and_addresses_return_errors() {
         client.lock("x").ttl(Duration::from_secs(3_000)),
         client.lock("x").owner("a;b"),
     ] {
-        assert!(matches!(request.acquire().await, Err(AcquireError::Invalid(_))));
+        assert_matches!(request.acquire().await, Err(AcquireError::Invalid(_)));
     }
     for request in [client.lock("x").ttl(Duration::ZERO), client.lock("x").max_hold(Duration::ZERO)]
     {
-        assert!(matches!(request.acquire().await, Err(AcquireError::Invalid(_))));
+        assert_matches!(request.acquire().await, Err(AcquireError::Invalid(_)));
     }
 
     let closed_url = format!("http://127.0.0.1:{}", free_port());
@@ -195,7 +196,7 @@ async fn work_under_a_lock_is_cancelled_when_the_lease_is_lost() {
     });
 
     let error = work.await.unwrap_err();
-    assert!(matches!(error, WithLockError::Lost(lost) if lost.reason == LossReason::NotHeld));
+    assert_matches!(error, WithLockError::Lost(lost) if lost.reason == LossReason::NotHeld);
     assert!(is_dropped.load(Ordering::SeqCst));
     drop(proxy);
 }
@@ -204,7 +205,7 @@ async fn work_under_a_lock_is_cancelled_when_the_lease_is_lost() {
 async fn only_reentrant_requests_share_a_lease() {
     let (cluster, _proxy, client) = start_one_proxy().await;
     let first = client.lock("orders/42").ttl(LONG).acquire().await.unwrap();
-    assert!(matches!(client.lock("orders/42").acquire().await, Err(AcquireError::Contended(_))));
+    assert_matches!(client.lock("orders/42").acquire().await, Err(AcquireError::Contended(_)));
 
     let second = client.clone().lock("orders/42").reentrant().acquire().await.unwrap();
     assert_eq!(second.token(), first.token());
@@ -248,10 +249,8 @@ async fn lease_without_a_token_requires_best_effort() {
     let impatient = Client::builder([proxy.url()]).patience(Duration::from_secs(2));
     let impatient = impatient.connect().await.unwrap();
     let error = impatient.lock("orders/42").acquire().await.unwrap_err();
-    assert!(
-        matches!(&error, AcquireError::Unavailable { message, .. } if message.contains("token")),
-        "{error}"
-    );
+    assert_matches!(&error, AcquireError::Unavailable { message, .. } if message.contains("token"),
+        "{error}");
 
     let lease = client.lock("orders/42").best_effort_token().wait(LONG).acquire().await.unwrap();
     assert_eq!(lease.token(), None);

@@ -1,5 +1,6 @@
 //! Tests failovers of a cluster's shards.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
@@ -34,7 +35,7 @@ async fn a_lock_survives_a_killed_primary_whose_replica_lacks_it() {
     wait_until_settled(&proxy, &cluster).await;
     assert_eq!(on_key(&cluster, SLOTS[0], "EXISTS", "lock:job"), "1", "the resync copies the lock");
     let renewed = renew(&mut client, &lease.lock_id, seconds(280)).await;
-    assert!(matches!(renewed, renew_response::Outcome::Renewed(_)), "{renewed:?}");
+    assert_matches!(renewed, renew_response::Outcome::Renewed(_));
     contended(&mut client, request_for("job")).await;
 
     release(&mut client, &lease.lock_id).await;

@@ -1,5 +1,6 @@
 //! Tests of the state machine with scripted proxy responses and a manually advanced clock.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -432,7 +433,7 @@ fn a_retry_after_the_wait_neither_waits_nor_takes_over() {
     let (seq, retry) = next_retry(&mut harness);
     assert_eq!((duration(retry.wait), retry.take_over), (Duration::ZERO, false));
     harness.receive(seq, contended_by(seq, "stuck"));
-    assert!(matches!(reply.try_recv(), Ok(Err(AcquireError::Contended(_)))));
+    assert_matches!(reply.try_recv(), Ok(Err(AcquireError::Contended(_))));
 }
 
 #[test]
@@ -551,7 +552,7 @@ fn sends_keep_alive_at_least_every_sixth_of_ttl() {
         harness.now = harness.machine.next_wakeup().unwrap();
         harness.machine.on_timer(harness.now);
         for (keep_alive, message) in harness.drain_outbound() {
-            assert!(matches!(message, ClientMessage::KeepAlive(_)), "{message:?}");
+            assert_matches!(message, ClientMessage::KeepAlive(_));
             assert!(harness.now - last <= TTL / 6);
             (last, count) = (harness.now, count + 1);
             harness.receive(keep_alive, renewed(seq, 9_000));
@@ -664,7 +665,7 @@ fn acquire_times_out_after_wait_plus_retry_timeout() {
     assert!(reply_rx.try_recv().is_err());
     harness.advance_time(ms(200));
     let result = reply_rx.try_recv().unwrap();
-    assert!(matches!(result, Err(AcquireError::Unavailable { .. })), "{result:?}");
+    assert_matches!(result, Err(AcquireError::Unavailable { .. }));
     assert!(!harness.machine.is_idle(), "the unanswered attempt must be abandoned");
     harness.advance_time(RETRY_TIMEOUT);
     assert!(harness.machine.is_idle());
@@ -844,8 +845,9 @@ fn adoptions_are_limited_and_overload_does_not_trigger_failover() {
     assert!(!harness.machine.needs_failover());
     assert_eq!(harness.drain_outbound().len(), 1, "the next queued adoption is sent");
     harness.jump_time(ms(1_300));
-    assert!(
-        matches!(harness.expect_one_message(), (_, ClientMessage::KeepAlive(_))),
+    assert_matches!(
+        harness.expect_one_message(),
+        (_, ClientMessage::KeepAlive(_)),
         "the retry waits for the in-flight limit"
     );
     for (seq, _) in &adoptions[1..1_001] {
@@ -1108,8 +1110,9 @@ fn switch_waits_for_responses_from_draining_proxy() {
     harness.jump_time(TTL / 4);
     assert!(!harness.machine.can_switch());
     let messages = harness.drain_outbound();
-    assert!(
-        matches!(&messages[..], [(_, ClientMessage::KeepAlive(_))]),
+    assert_matches!(
+        &messages[..],
+        [(_, ClientMessage::KeepAlive(_))],
         "expected only a keep-alive: {messages:?}"
     );
     harness.receive(number, freed(lease));
@@ -1120,8 +1123,9 @@ fn switch_waits_for_responses_from_draining_proxy() {
     harness.machine.on_disconnect();
     harness.connect();
     let messages = harness.drain_outbound();
-    assert!(
-        matches!(&messages[..], [(_, ClientMessage::Acquire(_)), (_, ClientMessage::Acquire(_))]),
+    assert_matches!(
+        &messages[..],
+        [(_, ClientMessage::Acquire(_)), (_, ClientMessage::Acquire(_))],
         "{messages:?}"
     );
     assert!(waiting.try_recv().is_err());
@@ -1142,10 +1146,8 @@ fn cleanup_messages_are_sent_before_switch() {
     harness.machine.release(harness.now, id, None);
     assert!(!harness.machine.can_switch() && harness.machine.has_outbound(harness.now));
     let messages = harness.drain_outbound();
-    assert!(
-        matches!(&messages[..], [(_, ClientMessage::Cancel(cancel))] if cancel.acquire == acquire_seq),
-        "{messages:?}"
-    );
+    assert_matches!(&messages[..], [(_, ClientMessage::Cancel(cancel))] if cancel.acquire == acquire_seq,
+        "{messages:?}");
     // The grant was already in flight. Like any release, its release goes to the next proxy.
     harness.receive(acquire_seq, granted(acquire_seq, "rl1_a", 9_000));
     assert!(harness.machine.can_switch());
@@ -1196,7 +1198,7 @@ fn shutdown_notifies_callers_and_sends_only_requested_releases() {
     let (_, mut waiting) = harness.acquire(harness.options(ms(60_000)));
     harness.machine.release(harness.now, given_back, None);
     harness.machine.close(harness.now);
-    assert!(matches!(waiting.try_recv().unwrap(), Err(AcquireError::Closed)));
+    assert_matches!(waiting.try_recv().unwrap(), Err(AcquireError::Closed));
     assert!(held.is_lost(harness.now) && !harness.machine.is_settled());
     let messages = harness.drain_outbound();
     assert_eq!(
@@ -1206,7 +1208,7 @@ fn shutdown_notifies_callers_and_sends_only_requested_releases() {
     harness.receive(messages[0].0, freed(lease));
     assert!(harness.machine.is_settled() && !harness.machine.is_idle());
     let (_, mut late) = harness.acquire(harness.options(Duration::ZERO));
-    assert!(matches!(late.try_recv().unwrap(), Err(AcquireError::Closed)));
+    assert_matches!(late.try_recv().unwrap(), Err(AcquireError::Closed));
 }
 
 #[derive(Clone, Debug)]

@@ -170,6 +170,8 @@ impl FakeConnection {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{LossReason, Released};
 
@@ -179,7 +181,7 @@ mod tests {
     async fn the_longest_ttl_can_be_raised() {
         let service = FakeService::default();
         let request = service.client().lock("a").ttl(HOUR);
-        assert!(matches!(request.clone().acquire().await, Err(AcquireError::Invalid(_))));
+        assert_matches!(request.clone().acquire().await, Err(AcquireError::Invalid(_)));
         service.set_max_ttl(HOUR);
         assert!(request.acquire().await.is_ok());
     }
@@ -189,10 +191,10 @@ mod tests {
         let service = FakeService::default();
         let client = service.client();
         let lose = async |_: &crate::Lease| service.lose("a");
-        assert!(matches!(
+        assert_matches!(
             client.with_lock(client.lock("a"), lose).await,
             Err(crate::WithLockError::Lost(_))
-        ));
+        );
         let mut terms = 0;
         let work = |_| {
             terms += 1;
@@ -221,10 +223,7 @@ mod tests {
         assert_eq!(first.hold("a").await.unwrap().unwrap().reason, "daily");
         assert!(first.lock("a").try_acquire().await.unwrap().is_none());
         service.set_unavailable(true);
-        assert!(matches!(
-            first.lock("b").try_acquire().await,
-            Err(AcquireError::Unavailable { .. })
-        ));
+        assert_matches!(first.lock("b").try_acquire().await, Err(AcquireError::Unavailable { .. }));
     }
 
     #[tokio::test]

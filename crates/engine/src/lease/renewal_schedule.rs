@@ -455,6 +455,8 @@ fn drift_ms(current_ttl: Ttl, waited: Duration, drift: DriftFactor) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use proptest::prelude::*;
 
@@ -484,8 +486,8 @@ mod tests {
     fn a_lease_at_risk_is_retried_sooner() {
         let mut lease = schedule(None);
         let now = ms(6_000);
-        assert!(matches!(lease.due(now, now), Some(RenewalAction::Renew(_))));
-        assert!(matches!(lease.due(now, now), Some(RenewalAction::AtRisk(_))));
+        assert_matches!(lease.due(now, now), Some(RenewalAction::Renew(_)));
+        assert_matches!(lease.due(now, now), Some(RenewalAction::AtRisk(_)));
         lease.not_renewed(now, RenewalBlocker::NoQuorum);
         assert_eq!(lease.next(), now + ms(180));
     }

@@ -1,6 +1,7 @@
 //! Tests the permission checks of every RPC and session message, for authorized, unauthorized and
 //! unauthenticated clients.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -540,10 +541,7 @@ async fn removed_permission_applies_on_reload_without_affecting_others() {
     access.write(&[("worker", "lock = [\"orders/2\"]"), ("public", "lock = [\"orders\"]")]);
     reload_until_logged("reloaded the access file").await;
     let refusal = worker.lock(NAME).acquire().await;
-    assert!(
-        matches!(&refusal, Err(AcquireError::NotAllowed(why)) if why.contains(NAME)),
-        "{refusal:?}"
-    );
+    assert_matches!(&refusal, Err(AcquireError::NotAllowed(why)) if why.contains(NAME));
 
     let lost = tokio::time::timeout(TEST_TIMEOUT, lease.lost())
         .await

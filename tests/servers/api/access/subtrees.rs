@@ -1,6 +1,8 @@
 //! Tests that permissions on a path do not extend to subtree leases below it, although those leases
 //! hold a shared lock on the path.
 
+use std::assert_matches;
+
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::{AcquireRequest, LockMode, RevokeRequest, acquire_response};
@@ -65,8 +67,9 @@ async fn force_on_a_path_ends_no_subtree_lease_below_it() {
         .await
         .unwrap()
         .into_inner();
-    assert!(
-        matches!(response.outcome, Some(acquire_response::Outcome::Contended(_))),
+    assert_matches!(
+        response.outcome,
+        Some(acquire_response::Outcome::Contended(_)),
         "{response:?}"
     );
     assert!(is_held(&mut client, &below.lock_id).await);

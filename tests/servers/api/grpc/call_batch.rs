@@ -1,5 +1,6 @@
 //! Tests the `CallBatch` RPC.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -132,7 +133,7 @@ async fn an_acquire_with_a_wait_does_not_pass_a_waiter() {
     proxy.wait_for_metric("redlock_waiters", 1).await;
 
     let results = call_batch(proxy, vec![acquire_call(with_slots(2, waiting("job")))]).await;
-    assert!(matches!(results.unwrap()[..], [Outcome::MustQueue(_)]));
+    assert_matches!(results.unwrap()[..], [Outcome::MustQueue(_)]);
 
     let results = call_batch(proxy, vec![acquire_call(with_slots(2, long_lease("job")))]).await;
     assert!(grant_of(&results.unwrap()[0]).is_some(), "a request without a wait gets the slot");

@@ -1,5 +1,7 @@
 //! Tests unusual but valid client behaviour on a single HTTP/2 connection.
 
+use std::assert_matches;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use redlockd::proto::{SessionKeepAlive, SessionRequest, session_request, session_response};
@@ -50,7 +52,7 @@ async fn silent_connection_is_closed() {
 
     let mut silent = TcpStream::connect(deployment.proxy.grpc).await.unwrap();
     let read = tokio::time::timeout(TEST_TIMEOUT, silent.read(&mut [0; 1])).await.expect("an end");
-    assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
+    assert_matches!(read, Ok(0) | Err(_));
 }
 
 /// Encodes an HTTP/2 frame.

@@ -1,5 +1,6 @@
 //! Tests the `Acquire`, `Renew`, `Check`, `Get` and `Release` RPCs.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlockd::proto;
@@ -157,7 +158,7 @@ async fn renewal_restores_missing_keys() {
 
     delete_key(&cluster, &[0, 4], "orders/42");
     let outcome = renew(&mut client, &held.lock_id, seconds(60)).await;
-    assert!(matches!(outcome, Renewed::Renewed(_)), "three of five still held it: {outcome:?}");
+    assert_matches!(outcome, Renewed::Renewed(_), "three of five still held it: {outcome:?}");
 
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     for node in &cluster.nodes {
@@ -236,7 +237,7 @@ async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
     let addresses: Vec<String> = cluster.nodes.iter().map(Redis::address).collect();
 
     let free = get(&mut client, "orders/42").await;
-    assert!(matches!(free.state, Some(State::Free(_))), "{free:?}");
+    assert_matches!(free.state, Some(State::Free(_)), "{free:?}");
     assert_eq!(free.votes.iter().map(|vote| vote.node.clone()).collect::<Vec<_>>(), addresses);
     assert!(free.votes.iter().all(|vote| vote.state() == NodeVoteState::Free), "{free:?}");
 
@@ -274,10 +275,8 @@ async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
     cluster.nodes[1].cli(&["LPUSH", "lock:orders/42", "x"]);
 
     let response = get(&mut client, "orders/42").await;
-    assert!(
-        matches!(&response.state, Some(State::Held(holder)) if holder.owner == "ann@host:7"),
-        "{response:?}"
-    );
+    assert_matches!(&response.state, Some(State::Held(holder)) if holder.owner == "ann@host:7",
+        "{response:?}");
     let states: Vec<NodeVoteState> = response.votes.iter().map(proto::NodeVote::state).collect();
     assert_eq!(states[..2], [NodeVoteState::Other; 2]);
     assert_eq!(states[2..], [NodeVoteState::Holder; 3]);
@@ -293,7 +292,7 @@ async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
     })
     .await;
     let response = get(&mut client, "orders/42").await;
-    assert!(matches!(response.state, Some(State::Free(_))), "{response:?}");
+    assert_matches!(response.state, Some(State::Free(_)), "{response:?}");
     assert_eq!(response.votes[0].state(), NodeVoteState::Other);
 }
 
@@ -306,7 +305,7 @@ async fn get_reports_unresponsive_nodes() {
 
     cluster.nodes[1].pause();
     let response = get(&mut client, "orders/42").await;
-    assert!(matches!(response.state, Some(State::Held(_))), "two of three answered: {response:?}");
+    assert_matches!(response.state, Some(State::Held(_)), "two of three answered: {response:?}");
     assert_eq!(response.votes[1].state(), NodeVoteState::Unknown, "{response:?}");
     assert_contains(&response.votes[1].detail, &["timeout"]);
 
@@ -337,7 +336,7 @@ async fn a_release_does_not_overtake_a_renewal_of_its_lease_on_a_slow_node() {
     slow.set(GateFaults { replies: true, ..GateFaults::default() });
     assert!(is_held(&mut client, &held.lock_id).await);
     let outcome = renew(&mut client, &held.lock_id, seconds(240)).await;
-    assert!(matches!(outcome, Renewed::Renewed(_)), "{outcome:?}");
+    assert_matches!(outcome, Renewed::Renewed(_));
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
     slow.open();
 

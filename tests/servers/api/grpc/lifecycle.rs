@@ -1,5 +1,6 @@
 //! Tests gRPC health checks, server reflection and proxy shutdown.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use futures::StreamExt;
@@ -90,9 +91,7 @@ async fn reflection_lists_the_services_in_both_versions() {
         responses.map(|response| response.unwrap().message_response.unwrap()).collect().await;
 
     use v1alpha::server_reflection_response::MessageResponse as Response;
-    assert!(
-        matches!(&responses[0], Response::FileDescriptorResponse(file) if !file.file_descriptor_proto.is_empty())
-    );
+    assert_matches!(&responses[0], Response::FileDescriptorResponse(file) if !file.file_descriptor_proto.is_empty());
     let Response::ListServicesResponse(list) = &responses[1] else { panic!("no list") };
     let names: BTreeSet<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
     assert!(names.contains(LOCK_SERVICE), "{names:?}");
@@ -248,6 +247,6 @@ async fn reflection_describes_the_error_details() {
             .into_inner();
 
         let response = responses.message().await.unwrap().unwrap().message_response;
-        assert!(matches!(response, Some(FileDescriptorResponse(_))), "{name}: {response:?}");
+        assert_matches!(response, Some(FileDescriptorResponse(_)), "{name}: {response:?}");
     }
 }

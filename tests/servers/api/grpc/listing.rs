@@ -1,5 +1,6 @@
 //! Tests the `List` RPC: ordering, pagination, incremental scanning and omission of secrets.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -315,7 +316,7 @@ async fn concurrent_list_requests_are_limited() {
     let mut request = Request::new(ListRequest::default());
     request.set_timeout(Duration::from_millis(300));
     let status = client.clone().list(request).await.unwrap_err();
-    assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status:?}");
+    assert_matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled, "{status:?}");
     wait_for_inflight(3).await;
 
     let last = list();

@@ -1,5 +1,7 @@
 //! Tests that proxies are stateless: any proxy can serve any lock.
 
+use std::assert_matches;
+
 use redlockd::proto::check_response::Outcome as Checked;
 use redlockd::proto::renew_response::Outcome as Renewed;
 use redlockd::proto::still_held::Fencing;
@@ -56,7 +58,7 @@ async fn lock_id_is_valid_at_every_proxy() {
     }
 
     let outcome = renew(&mut client, &held.lock_id, seconds(60)).await;
-    assert!(matches!(outcome, Renewed::Renewed(_)), "{outcome:?}");
+    assert_matches!(outcome, Renewed::Renewed(_));
 
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
     assert!(!is_held(&mut client, &held.lock_id).await);

@@ -1,5 +1,7 @@
 //! Tests that a proxy stays in its load balancer while it can keep leases, and no longer.
 
+use std::assert_matches;
+
 use redlockd::proto::{AcquireRequest, ReleaseOutcome, renew_response};
 use tonic_health::pb::health_check_response::ServingStatus;
 
@@ -60,7 +62,7 @@ async fn a_counter_outage_or_full_nodes_remove_no_proxy_but_a_lost_quorum_does()
     assert_eq!(proxy.http_get("/readyz?exclude=counter").await.0, 503);
 
     let renewal = renew(&mut client, &lock_id, seconds(240)).await;
-    assert!(matches!(renewal, renew_response::Outcome::Renewed(_)), "{renewal:?}");
+    assert_matches!(renewal, renew_response::Outcome::Renewed(_));
     assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released);
 
     cluster.nodes[..2].iter_mut().for_each(Redis::kill);

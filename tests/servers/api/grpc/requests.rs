@@ -1,5 +1,6 @@
 //! Tests waiting, deadlines, retries and request limits.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use redlockd::proto::{self, AcquireRequest, ReleaseOutcome};
@@ -108,7 +109,7 @@ async fn a_deadline_in_the_middle_of_the_votes_leaves_no_key() {
         Request::new(AcquireRequest { ttl: seconds(300), ..request_for("orders/42") });
     request.set_timeout(Duration::from_millis(600));
     let status = client.clone().acquire(request).await.unwrap_err();
-    assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status:?}");
+    assert_matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled, "{status:?}");
 
     // The client cancels the call at the same deadline, and either timer can fire first.
     until("the answer to be counted", || async {

@@ -1,5 +1,7 @@
 //! Tests fencing tokens when the counter's server fails before, during or after an acquire.
 
+use std::assert_matches;
+
 use redlockd::proto;
 use redlockd::proto::check_response::Outcome as Checked;
 use redlockd::proto::granted::Fencing;
@@ -47,10 +49,9 @@ async fn counter_dies_before_an_acquire() {
     let without_token = granted(&mut client, best_effort("orders/42")).await;
     assert!(!no_token_reason(&without_token).is_empty());
     match check(&mut client, &without_token.lock_id).await {
-        Checked::Held(held) => assert!(
-            matches!(held.fencing, Some(proto::still_held::Fencing::NoToken(_))),
-            "{held:?}"
-        ),
+        Checked::Held(held) => {
+            assert_matches!(held.fencing, Some(proto::still_held::Fencing::NoToken(_)), "{held:?}")
+        }
         Checked::NotHeld(_) => panic!("not held"),
     }
     assert_eq!(release(&mut client, &without_token.lock_id).await, ReleaseOutcome::Released);
@@ -114,7 +115,7 @@ async fn counter_dies_after_an_acquire() {
     }
 
     let outcome = renew(&mut client, &held.lock_id, seconds(60)).await;
-    assert!(matches!(outcome, Renewed::Renewed(_)), "{outcome:?}");
+    assert_matches!(outcome, Renewed::Renewed(_));
 
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
     cluster.wait_for_no_keys().await;

@@ -1,6 +1,7 @@
 //! Tests interoperability with pottery, a plain Redlock library, and with a gRPC client that relies
 //! on reflection.
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{ChildStdin, Command, Stdio};
@@ -96,7 +97,7 @@ async fn pottery_and_redlockd_exclude_each_other() {
     assert!(std_duration(refused.retry_after).as_secs() > 60, "{refused:?}");
 
     let response = get(&mut client, "orders/42").await;
-    assert!(matches!(response.state, Some(get_response::State::Held(_))), "{response:?}");
+    assert_matches!(response.state, Some(get_response::State::Held(_)), "{response:?}");
     assert!(
         response.votes.iter().all(|vote| vote.state() == NodeVoteState::Holder),
         "{response:?}"

@@ -1,5 +1,6 @@
 //! Tests adoption, which moves a lease to a session at another proxy.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlockd::proto::batch_service_client::BatchServiceClient;
@@ -111,7 +112,7 @@ async fn adopted_lease_keeps_its_token_and_the_old_session_cannot_release_it() {
     proxies[0].idle().await;
     let adopted = new.adopt(&held.lock_id, 1);
     let (adopted, expiry) = new.granted(adopted).await;
-    assert!(matches!(held.fencing, Some(Fencing::FencingToken(_))));
+    assert_matches!(held.fencing, Some(Fencing::FencingToken(_)));
     assert_eq!(adopted.fencing, held.fencing);
     assert_ne!(adopted.lock_id, held.lock_id);
     assert!(expiry.0 > tokio::time::Instant::now());

@@ -1,5 +1,6 @@
 //! Tests requests that continue or abandon an earlier attempt.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlockd::proto::acquire_response::Outcome;
@@ -143,7 +144,7 @@ async fn a_granted_retry_drops_its_earlier_attempt_at_the_same_proxy() {
     let obsolete = start_waiting(proxy, attempt(1)).await;
     release(&mut client, &held.lock_id).await;
 
-    assert!(matches!(retry.await.unwrap(), Ok(Outcome::Granted(_))));
+    assert_matches!(retry.await.unwrap(), Ok(Outcome::Granted(_)));
     let outcome = tokio::time::timeout(TEST_TIMEOUT, obsolete).await.unwrap().unwrap();
     assert_eq!(outcome, Err(Code::DeadlineExceeded));
 }
@@ -171,7 +172,7 @@ async fn the_attempts_of_one_wait_are_reported_as_one() {
     assert!(std_duration(waiter.waits_still) > std_duration(further_wait), "{waiter:?}");
 
     release(&mut client, &held.lock_id).await;
-    assert!(matches!(last.await.unwrap(), Ok(Outcome::Granted(_))));
+    assert_matches!(last.await.unwrap(), Ok(Outcome::Granted(_)));
 
     assert!(!run(proxy, &["history", "a"]).stdout.contains("refused"));
     wait_for_grant_after(proxy, "a", Duration::from_secs(40)).await;

@@ -1,6 +1,7 @@
 //! Tests that every proxy reports lock holders and their reasons, waiters and deadlocks, including
 //! those at other proxies.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use redlockd::proto::acquire_response::Outcome;
@@ -184,7 +185,7 @@ async fn deadlock_aborts_the_latest_waiter() {
     );
 
     release(&mut other_client, &b.lock_id).await;
-    assert!(matches!(ann.await.unwrap().unwrap().into_inner().outcome, Some(Outcome::Granted(_))));
+    assert_matches!(ann.await.unwrap().unwrap().into_inner().outcome, Some(Outcome::Granted(_)));
 }
 
 /// Without the `REFUSE` policy, the waiter keeps waiting and the deadlock is only reported. A

@@ -1,5 +1,6 @@
 //! Tests the history of lease events that each proxy records for the requests it handles.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlockd::proto::history_request::Scope;
@@ -71,7 +72,7 @@ async fn history_records_grants_refusals_and_revocations() {
         kinds[..3],
         [(Kind::Granted, "ann"), (Kind::Refused, "carl"), (Kind::Released, "ann")]
     );
-    assert!(matches!(kinds[3], (Kind::HandedOver | Kind::Granted, "dora")), "{kinds:?}");
+    assert_matches!(kinds[3], (Kind::HandedOver | Kind::Granted, "dora"), "{kinds:?}");
     assert_eq!(kinds[4..], [(Kind::Revoked, "dora"), (Kind::Released, "dora")]);
 
     let [first, refused, released, second, revoked, _] = &recorded[..] else {

@@ -1,5 +1,6 @@
 //! Tests multi-key leases and subtree locks (see `docs/lock-types.md`).
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlockd::proto::get_response::State;
@@ -65,10 +66,10 @@ async fn multi_key_acquire_is_atomic() {
         );
         assert_eq!(names(&mut other_client).await, ["a", "c"], "nothing is left of the others");
 
-        assert!(matches!(
+        assert_matches!(
             renew(&mut other_client, &both.lock_id, seconds(250)).await,
             Renewal::Renewed(_)
-        ));
+        );
         assert!(is_held(&mut other_client, &both.lock_id).await);
 
         assert_eq!(release(&mut other_client, &both.lock_id).await, ReleaseOutcome::Released);
@@ -90,7 +91,7 @@ async fn losing_one_key_loses_the_lease_and_keeps_the_rest_until_release() {
     let both = granted(&mut client, multi_key_request(&["a", "b"])).await;
 
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", "lock:b"])));
-    assert!(matches!(renew(&mut client, &both.lock_id, seconds(200)).await, Renewal::Lost(_)));
+    assert_matches!(renew(&mut client, &both.lock_id, seconds(200)).await, Renewal::Lost(_));
     assert!(!is_held(&mut client, &both.lock_id).await);
     contended(&mut client, request_for("a")).await;
 
@@ -288,7 +289,7 @@ async fn get_reports_locks_above_and_below_a_path() {
         granted(&mut client, request_for("//w/us")).await,
     ];
     let top = get("//w").await;
-    assert!(matches!(top.state, Some(State::Free(_))), "{top:?}");
+    assert_matches!(top.state, Some(State::Free(_)), "{top:?}");
     assert_eq!(top.leases_below, 2);
     assert_eq!(top.tree, None);
     assert_eq!(get("//w/eu").await.leases_below, 1);
@@ -299,7 +300,7 @@ async fn get_reports_locks_above_and_below_a_path() {
 
     granted(&mut client, AcquireRequest { owner: "mover".to_owned(), ..subtree("//w/eu") }).await;
     let inside = get("//w/eu/7/8").await;
-    assert!(matches!(inside.state, Some(State::Free(_))), "{inside:?}");
+    assert_matches!(inside.state, Some(State::Free(_)), "{inside:?}");
     let tree = inside.tree.unwrap();
     assert_eq!(tree.name, "//w/eu");
     assert_eq!(tree.holder.unwrap().owner, "mover");

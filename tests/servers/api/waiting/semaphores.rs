@@ -1,5 +1,6 @@
 //! Tests semaphores, which admit a fixed number of holders per name (see `docs/lock-types.md`).
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -50,16 +51,16 @@ async fn semaphore_admits_one_holder_per_slot() {
 
     let get = |slots| GetRequest { name: "pool".to_owned(), slots };
     let response = other_client.get(get(5)).await.unwrap().into_inner();
-    assert!(matches!(response.state, Some(State::Free(_))));
+    assert_matches!(response.state, Some(State::Free(_)));
     assert_eq!(response.holders.iter().map(|holder| holder.slot).collect::<Vec<_>>(), [0, 1, 2, 3]);
-    assert!(matches!(
+    assert_matches!(
         other_client.get(get(4)).await.unwrap().into_inner().state,
         Some(State::Held(_))
-    ));
+    );
 
     assert_eq!(release_at(&other, &leases[1].lock_id).await, proto::ReleaseOutcome::Released);
     let renewed = renew(&mut client, &leases[2].lock_id, seconds(200)).await;
-    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)));
+    assert_matches!(renewed, proto::renew_response::Outcome::Renewed(_));
     assert_eq!(
         granted(&mut client, semaphore_request(3, "pool")).await.slot,
         1,

@@ -1,5 +1,6 @@
 //! Tests shared (read) locks and downgrades (see `docs/lock-types.md`).
 
+use std::assert_matches;
 use std::time::Duration;
 
 use redlockd::proto::get_response::State;
@@ -60,10 +61,10 @@ async fn shared_and_exclusive_holders_exclude_each_other() {
         [("config", 2, 3)]
     );
 
-    assert!(matches!(
+    assert_matches!(
         renew(&mut other_client, &first.lock_id, seconds(300)).await,
         Renewal::Renewed(_)
-    ));
+    );
     for lock_id in [&second.lock_id, &first.lock_id] {
         contended(&mut client, request_for("config")).await;
         assert_eq!(release(&mut client, lock_id).await, ReleaseOutcome::Released);
@@ -107,7 +108,7 @@ async fn downgrade_admits_readers_but_no_writer() {
     for _ in 0..2 {
         // Repeating the downgrade with the same lock ID succeeds.
         let renewed = other_client.renew(renewal.clone()).await.unwrap().into_inner().outcome;
-        assert!(matches!(renewed, Some(Renewal::Renewed(_))), "{renewed:?}");
+        assert_matches!(renewed, Some(Renewal::Renewed(_)));
     }
 
     let reader = reader.await.unwrap();
@@ -200,15 +201,13 @@ async fn revoke_targets_one_or_all_shared_holders() {
     for lease in &leases {
         outcomes.push(renew(&mut client, &lease.lock_id, seconds(300)).await);
     }
-    assert!(
-        matches!(&outcomes[..], [Renewal::Renewed(_), Renewal::Lost(lost), Renewal::Renewed(_)] if lost.revoked),
-        "{outcomes:?}"
-    );
+    assert_matches!(&outcomes[..], [Renewal::Renewed(_), Renewal::Lost(lost), Renewal::Renewed(_)] if lost.revoked,
+        "{outcomes:?}");
 
     operator.revoke(revoke(String::new())).await.unwrap();
     for lease in &leases {
         let outcome = renew(&mut client, &lease.lock_id, seconds(300)).await;
-        assert!(matches!(&outcome, Renewal::Lost(lost) if lost.revoked), "{outcome:?}");
+        assert_matches!(&outcome, Renewal::Lost(lost) if lost.revoked);
         contended(&mut client, request_for("config")).await;
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
     }

@@ -1,5 +1,6 @@
 //! Tests that the `Watch` RPC at one proxy reports lock events caused through another.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
@@ -220,7 +221,7 @@ async fn earlier_lease_is_reported_as_expired_unless_renewed() {
 
     let outcome =
         renew(&mut fixture.acting_proxy.client().await, &renewed, seconds(LONG_TTL_SECONDS)).await;
-    assert!(matches!(outcome, redlockd::proto::renew_response::Outcome::Renewed(_)), "{outcome:?}");
+    assert_matches!(outcome, redlockd::proto::renew_response::Outcome::Renewed(_));
     events.expect_event(Kind::Expired, "ends").await;
 
     fixture.release(&renewed).await;

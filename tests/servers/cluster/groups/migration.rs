@@ -1,5 +1,6 @@
 //! Tests migrating a prefix between groups while its locks are held.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::*;
@@ -32,7 +33,7 @@ async fn assert_contended_outside_the_freeze(proxy: &Proxy, name: &str) {
         }
     })
     .await;
-    assert!(matches!(outcome, proto::acquire_response::Outcome::Contended(_)), "{outcome:?}");
+    assert_matches!(outcome, proto::acquire_response::Outcome::Contended(_));
 }
 
 #[tokio::test]
@@ -56,7 +57,7 @@ async fn migration_loses_no_lease_and_tokens_keep_increasing() {
     while !is_migrated_to(&other, "eu").await {
         rounds += 1;
         let renewed = renew(&mut client, &old.lock_id, None).await;
-        assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+        assert_matches!(renewed, proto::renew_response::Outcome::Renewed(_));
         // Nobody else gets it, at either proxy.
         for proxy in [&proxy, &other] {
             assert_contended_outside_the_freeze(proxy, "eu/held").await;
@@ -149,7 +150,7 @@ async fn a_batched_acquire_does_not_pass_a_waiter_during_a_migration() {
     proxy.wait_for_metric("redlock_waiters", 1).await;
 
     let results = call_batch(&proxy, vec![acquire_call(request(2))]).await.unwrap();
-    assert!(matches!(results[..], [proto::call_result::Outcome::MustQueue(_)]), "{results:?}");
+    assert_matches!(results[..], [proto::call_result::Outcome::MustQueue(_)], "{results:?}");
 
     let without_wait = proto::AcquireRequest { wait: None, ..request(2) };
     let results = call_batch(&proxy, vec![acquire_call(without_wait)]).await.unwrap();

@@ -1,5 +1,7 @@
 //! A prefix migration starts only when both groups can grant and renew every lease.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Retries a move until it is refused for `reason`, and checks that the prefix still works.
@@ -21,7 +23,7 @@ async fn assert_move_is_refused(proxy: &Proxy, lease: &proto::Granted, reason: &
 
     assert_eq!(proxy.nodes().await.routes, []);
     let renewal = renew(&mut proxy.client().await, &lease.lock_id, seconds(200)).await;
-    assert!(matches!(renewal, proto::renew_response::Outcome::Renewed(_)), "{renewal:?}");
+    assert_matches!(renewal, proto::renew_response::Outcome::Renewed(_));
 }
 
 async fn acquire_lease(proxy: &Proxy) -> proto::Granted {

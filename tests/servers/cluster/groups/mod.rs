@@ -1,5 +1,7 @@
 //! Tests proxies that route locks to several groups of nodes.
 
+use std::assert_matches;
+
 use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::{self, ListRequest, MoveNamesRequest, ReleaseOutcome};
 use tonic::Code;
@@ -134,7 +136,7 @@ async fn locks_are_routed_by_longest_prefix() {
         &["//eu/berlin/1", "\neu/1", "orders/1", "4 locks"],
     );
     let held = get(&mut client, "eu/1").await;
-    assert!(matches!(held.state, Some(proto::get_response::State::Held(_))), "{held:?}");
+    assert_matches!(held.state, Some(proto::get_response::State::Held(_)), "{held:?}");
     assert_eq!(held.votes.len(), 3, "{held:?}");
 
     let mode = proto::LockMode::All.into();

@@ -1,5 +1,6 @@
 //! Tests that a running proxy takes new node addresses from its configuration file.
 
+use std::assert_matches;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -296,7 +297,7 @@ async fn a_cluster_grows_and_shrinks_under_load_without_a_restart() {
             let request =
                 proto::AcquireRequest { ttl: seconds(3), ..request_for(&format!("{number}")) };
             let request = proto::AcquireRequest { wait: seconds(30), ..request };
-            assert!(matches!(acquire(&mut client, request).await, Outcome::Granted(_)));
+            assert_matches!(acquire(&mut client, request).await, Outcome::Granted(_));
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });

@@ -22,6 +22,8 @@ mod remedies;
 mod resume;
 mod resync;
 
+use std::assert_matches;
+
 use redlockd::proto;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd_engine::nodes::membership_record::{IncarnationId, MembershipRecord};
@@ -98,8 +100,9 @@ async fn assert_not_granted(proxy: &Proxy, name: &str) {
     match proxy.client().await.acquire(long_lease(name)).await {
         Ok(response) => {
             let outcome = response.into_inner().outcome;
-            assert!(
-                matches!(outcome, Some(proto::acquire_response::Outcome::Contended(_))),
+            assert_matches!(
+                outcome,
+                Some(proto::acquire_response::Outcome::Contended(_)),
                 "{name} has two holders"
             );
         }

@@ -1,5 +1,6 @@
 //! Tests clients that cancel or disconnect during an acquire.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -115,10 +116,7 @@ async fn a_thousand_cancelled_acquires_leave_no_keys() {
                 Err(_) => {}
                 Ok(response) => {
                     let outcome = response.unwrap().into_inner().outcome.unwrap();
-                    assert!(
-                        matches!(outcome, acquire_response::Outcome::Contended(_)),
-                        "{outcome:?}"
-                    );
+                    assert_matches!(outcome, acquire_response::Outcome::Contended(_));
                     refused += 1;
                 }
             }

@@ -1,5 +1,7 @@
 //! Tests that held leases outlast servers that are out of memory under `noeviction`.
 
+use std::assert_matches;
+
 use super::*;
 
 fn requests_of_every_type() -> [proto::AcquireRequest; 7] {
@@ -64,7 +66,7 @@ async fn every_type_of_lease_is_renewed_adopted_and_released() {
 
         for lock_id in leases {
             let renewed = renew(&mut client, &lock_id, seconds(290)).await;
-            assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+            assert_matches!(renewed, proto::renew_response::Outcome::Renewed(_));
 
             let lock_id = adopt(&mut client, lock_id).await;
             assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released);

@@ -1,5 +1,7 @@
 //! Tests that the proxy cleans up a key even if the reply to its SET is late or never arrives.
 
+use std::assert_matches;
+
 use super::*;
 
 /// The limit on the rounds of a test. A round is repeated if its SET was queued behind a background
@@ -219,10 +221,7 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
             match client.clone().acquire(long_lease_request(&name)).await {
                 Ok(response) => {
                     let outcome = response.into_inner().outcome.unwrap();
-                    assert!(
-                        matches!(outcome, acquire_response::Outcome::Contended(_)),
-                        "{outcome:?}"
-                    );
+                    assert_matches!(outcome, acquire_response::Outcome::Contended(_));
                     Some(())
                 }
                 Err(status) => {

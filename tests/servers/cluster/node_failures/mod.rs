@@ -16,6 +16,7 @@ mod tokens;
 mod undelivered_grants;
 mod validity;
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use crate::support::fault_gate::FaultGate;
@@ -56,7 +57,7 @@ fn waiting_request(name: &str) -> proto::AcquireRequest {
 /// Renews a lease so that it outlasts the test. Panics if the lease is lost.
 async fn assert_renews(client: &mut LockServiceClient<Channel>, lock_id: &str) {
     let renewed = renew(client, lock_id, seconds(LONG_TTL_SECONDS)).await;
-    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+    assert_matches!(renewed, proto::renew_response::Outcome::Renewed(_));
 }
 
 /// Bootstraps `count` nodes, and starts an open gate in front of each.

@@ -1,5 +1,6 @@
 //! Tests that a renewal, which restores missing keys, never restores the key of a released lease.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::*;
@@ -158,6 +159,6 @@ async fn a_renewal_after_an_unanswered_release_is_no_loss() {
     gates[0].open();
 
     let outcome = renew(&mut client, &lock_id, seconds(LONG_TTL_SECONDS)).await;
-    assert!(matches!(outcome, proto::renew_response::Outcome::Lost(_)), "{outcome:?}");
+    assert_matches!(outcome, proto::renew_response::Outcome::Lost(_));
     assert_eq!(proxy.metric_sum("redlock_leases_lost_total", "").await, 0.0);
 }

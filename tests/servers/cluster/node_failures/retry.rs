@@ -1,6 +1,8 @@
 //! Tests retrying a request through another proxy while its first attempt is still in flight to the
 //! nodes.
 
+use std::assert_matches;
+
 use super::*;
 
 /// The point at which the first attempt is stalled when the retry starts.
@@ -145,7 +147,7 @@ impl RetryFixture {
         assert_eq!(self.values(&key), values, "the late attempt changed nothing");
         for proxy in [&self.first, &self.second] {
             let response = check(&mut proxy.client().await, &grant.lock_id).await;
-            assert!(matches!(response, proto::check_response::Outcome::Held(_)), "{response:?}");
+            assert_matches!(response, proto::check_response::Outcome::Held(_));
         }
 
         // Neither a repeat of the older attempt nor another request can take the lock.

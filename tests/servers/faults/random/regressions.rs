@@ -1,5 +1,7 @@
 //! Minimal regression tests for bugs that the random fault runs have found.
 
+use std::assert_matches;
+
 use redlockd::proto::renew_response::Outcome as Renewal;
 use redlockd::proto::{AcquireRequest, RenewRequest};
 use tonic::Code;
@@ -19,7 +21,7 @@ async fn a_downgraded_lease_is_not_reported_lost_while_one_of_its_nodes_is_unres
     let renewal =
         |downgrade| RenewRequest { lock_id: lease.lock_id.clone(), ttl: seconds(200), downgrade };
     let renewed = client.renew(renewal(true)).await.unwrap().into_inner().outcome;
-    assert!(matches!(renewed, Some(Renewal::Renewed(_))), "{renewed:?}");
+    assert_matches!(renewed, Some(Renewal::Renewed(_)));
     proxy.idle().await;
 
     cluster.nodes[1].cli(&["DEL", "lock:config"]);
@@ -30,7 +32,7 @@ async fn a_downgraded_lease_is_not_reported_lost_while_one_of_its_nodes_is_unres
 
     until("a quorum to answer", || async {
         let renewed = client.clone().renew(renewal(false)).await.ok()?.into_inner().outcome;
-        assert!(matches!(renewed, Some(Renewal::Renewed(_))), "{renewed:?}");
+        assert_matches!(renewed, Some(Renewal::Renewed(_)));
         Some(())
     })
     .await;

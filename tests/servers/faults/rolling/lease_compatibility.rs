@@ -1,6 +1,7 @@
 //! Tests that this version and an earlier one serve each other's leases, and that the simplest lock
 //! costs the nodes no more commands than it did.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use redlockd::proto::check_response::Outcome as Checked;
@@ -168,7 +169,7 @@ async fn apply(change: Change, proxy: &Proxy, lock_id: String) -> (String, Optio
             let request =
                 RenewRequest { lock_id: lock_id.clone(), ttl: seconds(TTL), downgrade: true };
             let outcome = proxy.client().await.renew(request).await.unwrap().into_inner().outcome;
-            assert!(matches!(outcome, Some(Renewed::Renewed(_))), "{outcome:?}");
+            assert_matches!(outcome, Some(Renewed::Renewed(_)));
             (lock_id, None)
         }
         Change::Adopt => {
@@ -205,7 +206,7 @@ async fn serve_every_type(
         let (lock_id, _session) = apply(change, changing, lock_id).await;
 
         let renewal = renew(&mut client, &lock_id, seconds(RENEWED_TTL)).await;
-        assert!(matches!(renewal, Renewed::Renewed(_)), "{case}: {renewal:?}");
+        assert_matches!(renewal, Renewed::Renewed(_), "{case}: {renewal:?}");
 
         // A renewal returns after a quorum. A check that reaches the third node before the renewal
         // does reports that node's shorter validity.
@@ -218,10 +219,8 @@ async fn serve_every_type(
 
         if is_downgrade {
             let state = get(&mut client, &lock.blocks[0]).await.state;
-            assert!(
-                matches!(&state, Some(State::Held(holder)) if holder.mode() == LockMode::Shared),
-                "{case}: {state:?}"
-            );
+            assert_matches!(&state, Some(State::Held(holder)) if holder.mode() == LockMode::Shared,
+                "{case}: {state:?}");
         }
 
         versions.assert_blocked(&lock).await;
@@ -269,19 +268,18 @@ async fn revoked_leases_are_released_at_the_other_version() {
                     .await
                     .unwrap()
                     .into_inner();
-                assert!(
-                    matches!(revoked.outcome, Some(revoke_response::Outcome::Ending(_))),
+                assert_matches!(
+                    revoked.outcome,
+                    Some(revoke_response::Outcome::Ending(_)),
                     "{revoked:?}"
                 );
                 versions.wait_until_idle().await;
 
                 let mut client = releasing.client().await;
                 let renewal = renew(&mut client, &lock_id, seconds(TTL)).await;
-                assert!(
-                    matches!(renewal, Renewed::Lost(lost) if lost.revoked),
+                assert_matches!(renewal, Renewed::Lost(lost) if lost.revoked,
                     "{}: {renewal:?}",
-                    lock.request.name
-                );
+                    lock.request.name);
                 versions.assert_blocked(&lock).await;
 
                 assert_eq!(
@@ -313,7 +311,7 @@ async fn a_minimum_hold_applies_at_both_versions() {
 
             let mut client = from.client().await;
             let renewal = renew(&mut client, &lock_id, seconds(TTL)).await;
-            assert!(matches!(renewal, Renewed::Lost(_)), "{}: {renewal:?}", lock.request.name);
+            assert_matches!(renewal, Renewed::Lost(_), "{}: {renewal:?}", lock.request.name);
 
             // The wait is shorter than the TTL, so a grant proves that the release took effect.
             let next = granted(

@@ -1,5 +1,7 @@
 //! Tests of the release and abandon paths that the fault table in `tests/clients` cannot time.
 
+use std::assert_matches;
+
 use super::*;
 
 type Reply = oneshot::Receiver<Result<Released, ReleaseError>>;
@@ -107,7 +109,7 @@ fn refusals_by_copies_are_retried_once_and_then_abandoned() {
     let (seq, _) = harness.expect_acquire();
 
     assert_eq!(refuse_as_held_by_copy(&mut harness, seq), [false, true, true]);
-    assert!(matches!(reply.try_recv().unwrap(), Err(AcquireError::Contended(_))));
+    assert_matches!(reply.try_recv().unwrap(), Err(AcquireError::Contended(_)));
 }
 
 #[test]
