@@ -51,7 +51,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # prove-kubernetes and prove-upgrade start from earlier releases.
+          # prove-upgrade starts from an earlier release.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/toolchains
