@@ -58,10 +58,17 @@ async fn a_used_counter_server_is_refused_only_if_the_bootstrap_cannot_succeed()
     let other = Deployment::nodes(1).patient().counter_server().start().await;
     granted(&mut other.proxy.client().await, request_for("a")).await;
     let counter = other.cluster.counter();
+
+    // The documented ACL of a counter server must allow the check.
+    let docs = include_str!("../../../docs/operations.md").lines();
+    let rule = docs.filter(|line| line.starts_with("ACL SETUSER proxy ")).nth(1).unwrap();
+    assert_eq!(counter.cli(&Vec::from_iter(rule.split_whitespace())), "OK");
+    let counter_url = format!("redis://proxy:password@{}", counter.address());
+
     let bootstrap = |cluster: &Cluster, flags: &[&str]| {
         let mut command = redlockd();
         command.args(["bootstrap", "--nodes-urls", &cluster.urls().join(",")]).args(PATIENT);
-        command.args(["--fencing-url", &counter.url(), "--wait", "2m"]).args(flags);
+        command.args(["--fencing-url", &counter_url, "--wait", "2m"]).args(flags);
         CommandOutput::from(command.output().unwrap())
     };
 
