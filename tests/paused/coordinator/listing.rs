@@ -115,8 +115,8 @@ async fn list_ignores_a_node_that_stops_responding_mid_scan() {
     assert!(scans(&world)[2] < scans(&world)[0], "{:?}", scans(&world));
 
     // The scan stops as soon as a quorum is impossible.
+    let world = world_with_locks(3).await;
     world.set_delays(&[900, 5_000, 5_000]);
-    sleep(Duration::from_secs(1)).await;
     let start = Instant::now();
     let no_quorum = world.list(&spec).await.unwrap_err();
     assert_eq!(ms_since(start), 3_500);
@@ -179,7 +179,7 @@ async fn list_ignores_a_node_that_restarts_between_pages() {
     assert!(tokio::time::timeout(Duration::from_millis(25), &mut list).await.is_err());
     // Stall the proxy after a reply, so that it requests the next page on the new connection.
     sleep(Duration::from_millis(10)).await;
-    world.nodes[1].restart("n1 again");
+    world.nodes[1].restart("n1-again");
     sleep(Duration::from_secs(2)).await;
     let listing = list.await.unwrap();
     assert!(listing.held.iter().all(|held| held.nodes == 2), "{listing:?}");
@@ -239,7 +239,7 @@ async fn an_unordered_list_needs_complete_scans_of_a_quorum() {
     let count_and_restart = async |number| {
         pages.set(number + 1);
         if number == 2 {
-            world.nodes[0].restart("n0 again");
+            world.nodes[0].restart("n0-again");
             sleep(Duration::from_secs(2)).await;
         }
     };

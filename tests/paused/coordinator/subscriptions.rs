@@ -299,7 +299,7 @@ async fn a_waiter_that_times_out_leaves_a_missed_release_to_the_head() {
     world.nodes[0].delete_lock("a");
 
     let brief = AcquireRequest { wait: Duration::from_millis(10), ..waiting() };
-    let failure = world.acquire(brief).await.err().expect("the second waiter passed the head");
+    let failure = world.acquire(brief).await.expect_err("the second waiter passed the head");
     assert_matches!(failure, AcquireError::Contended { .. });
     assert!(!head.is_finished());
     assert!(head.await.unwrap().is_ok());

@@ -71,8 +71,8 @@ pub struct GroupSettings<'a> {
     pub max_waiters_per_name: usize,
     /// `limits.handover_limit`.
     pub handover_limit: u32,
-    /// Whether the group recovers nodes and probes its counter server. A test that counts the
-    /// operations of one request turns this off.
+    /// Whether the group recovers nodes, refreshes their identities and probes its counter server.
+    /// A test that counts or times the operations of one request turns this off.
     pub runs_periodic_jobs: bool,
 }
 
@@ -277,8 +277,10 @@ impl ProxyBuilder {
         let checks = SafetyCheck::ALL.into_iter();
         state.update(|view| view.enforce(checks.filter(|it| !settings.lifted_checks.contains(it))));
 
-        let previous = previous.map(|previous| &*previous.membership);
-        state.check_identities(settings.cluster_id, settings.on_data_loss, previous);
+        if settings.runs_periodic_jobs {
+            let previous = previous.map(|previous| &*previous.membership);
+            state.check_identities(settings.cluster_id, settings.on_data_loss, previous);
+        }
         state
     }
 }

@@ -1,5 +1,6 @@
 //! Holds a granted lease until the response reaches the client, and releases it if delivery fails.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,6 +21,13 @@ pub struct Grant {
     pub token: Result<Token, NodeErrorKind>,
     delivered: AtomicBool,
     observer: Option<Box<dyn LeaseObserver>>,
+}
+
+/// Omits the lock ID, which is a secret.
+impl fmt::Debug for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Grant").field("token", &self.token).finish_non_exhaustive()
+    }
 }
 
 /// The locks that a `Grant` owns until the client receives it.
