@@ -1,7 +1,6 @@
 //! Common locking scenarios with a holder, a competitor and a fenced register, each run for many
 //! seeds.
 
-use std::assert_matches;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -195,7 +194,7 @@ fn a_retry_through_another_proxy_survives_the_cancelled_attempt() {
         let mut want = alice.request(NAME, 10_000, Duration::ZERO);
         want.request = Some((b"a request id of 16+ bytes".to_vec(), 1));
         let hurried = alice.acquire(0, &want, Duration::from_millis(12), None).await;
-        assert_matches!(hurried, Outcome::NoAnswer);
+        assert!(matches!(hurried, Outcome::NoAnswer));
 
         want.request = Some((b"a request id of 16+ bytes".to_vec(), 2));
         let Outcome::Held(held) = alice.acquire(1, &want, seconds(5), None).await else {

@@ -70,11 +70,11 @@ pub fn renewal(response: proto::RenewResponse) -> LeaseStatus {
 
 pub fn check(response: proto::CheckResponse) -> LeaseStatus {
     use proto::check_response::Outcome;
-    let (validity, served_for) = match response.outcome.unwrap() {
-        Outcome::Held(it) => (validity(it.validity), proto::duration(it.served_for)),
-        Outcome::NotHeld(_) => (None, Duration::ZERO),
+    let (held, validity, served_for) = match response.outcome.unwrap() {
+        Outcome::Held(it) => (true, validity(it.validity), proto::duration(it.served_for)),
+        Outcome::NotHeld(_) => (false, None, Duration::ZERO),
     };
-    LeaseStatus { held: validity.is_some(), revoked: false, validity, served_for }
+    LeaseStatus { held, revoked: false, validity, served_for }
 }
 
 /// Returns the name under which the history records the error of a call.
@@ -98,6 +98,8 @@ pub fn failure_label(code: u32, reason: &str, message: &str) -> &'static str {
         _ if is(ErrorCode::NotFound) => "no such lease",
         _ if is(ErrorCode::ResourceExhausted) => "exhausted",
         _ if is(ErrorCode::FailedPrecondition) => "failed precondition",
+        // A migration can put the names of one request into different groups.
+        _ if message.starts_with("more_names: all lock names") => "split names",
         _ => panic!("the proxy rejects a simulated request: {message}"),
     }
 }

@@ -3,9 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::HeaderMap;
 use rand::RngExt;
 use redlock_proto as proto;
 use redlock_proto::revoke_response::Outcome;
+use redlockd_api::access::PeerCredentials;
+use redlockd_api::access::authorization::Credentials;
 use redlockd_cluster::coordinator::lease::revoke::RevokeMode;
 use redlockd_cluster::groups::prefix_migration::MigrationStartError;
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixMigrationError};
@@ -45,7 +48,10 @@ pub async fn revoke(world: &Arc<World>, proxy: usize, name: &str, mode: RevokeMo
         now: mode == RevokeMode::Now,
         ..Default::default()
     };
-    let revoked = proxy.api.revoke(request, proxy.context()).await.map(|response| response.outcome);
+    let local = Arc::new(PeerCredentials { is_local: true, ..PeerCredentials::default() });
+    let context =
+        proxy.api.request_context(&HeaderMap::new(), None, Some(Credentials::new(local, None)));
+    let revoked = proxy.api.revoke(request, context).await.map(|response| response.outcome);
     shared.note(format_args!("the operator revokes {name} at proxy {}: {revoked:?}", proxy.number));
     let lease = match revoked {
         Ok(Some(Outcome::Ending(ending))) => ending.lease,
