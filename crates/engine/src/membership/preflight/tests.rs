@@ -122,8 +122,8 @@ fn a_blocked_server_is_not_reported_as_recovering() {
 fn incompatible_records_are_unsafe_unless_a_quorum_is_compatible() {
     let foreign = |nodes: &[usize]| {
         let mut group = group(3);
-        for index in 0..3 {
-            group.servers[index].node.membership = if nodes.contains(&index) {
+        for (index, server) in group.servers.iter_mut().enumerate().take(3) {
+            server.node.membership = if nodes.contains(&index) {
                 MembershipStatus::Foreign("x".into())
             } else {
                 MembershipStatus::Member
