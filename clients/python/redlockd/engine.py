@@ -308,15 +308,11 @@ def _after_fork() -> None:
     for engine in list(_engines):
         engine.close_inherited()
     _engines.clear()
-    # `multiprocessing` clears the exit hooks of its child after this function, and then runs its own
-    # fork hooks. It has always imported this module by then.
+    # `multiprocessing` clears the exit hooks and finalizers of its child after this function, and then
+    # runs its own fork hooks. It has always imported this module by then.
     if util := sys.modules.get("multiprocessing.util"):
-        util.register_after_fork(_at_exit, _restore_exit_hook)
-
-
-def _restore_exit_hook(hook: Callable[[], None]) -> None:
-    atexit.unregister(hook)  # A grandchild runs this once for each fork.
-    atexit.register(hook)
+        # With a negative priority, the leases outlast the child's own children, which it joins at exit.
+        util.register_after_fork(_at_exit, lambda hook: util.Finalize(None, hook, exitpriority=-100))
 
 
 def _at_exit() -> None:

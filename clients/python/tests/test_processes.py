@@ -154,6 +154,23 @@ class Concurrency(ProcessTest):
         self.assertEqual(printed, ["True"] * 3)
         self.assertEqual(len(self.server.messages("Release")), 3)
 
+    def test_forked_multiprocessing_child_keeps_its_leases_until_it_has_joined_its_children(self):
+        printed = self.run_to_end("""
+            import multiprocessing
+            multiprocessing.set_start_method("fork")
+            lost = multiprocessing.Event()
+            def step():
+                print(lost.wait(0.5), flush=True)
+            def work():
+                redlockd.try_lock("a", ttl=60, on_lost=lambda error: lost.set())
+                multiprocessing.Process(target=step).start()
+            child = multiprocessing.Process(target=work)
+            child.start()
+            child.join()
+        """)
+        self.assertEqual(printed, ["False"])
+        self.assertEqual(len(self.server.messages("Release")), 1)
+
     def test_subinterpreter_gets_invalid(self):
         job = textwrap.dedent(f"""
             import asyncio, redlockd
