@@ -5,10 +5,10 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
-use redlockd_redis::node::calls::notes;
 use redlockd_engine::fencing::token_range;
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::voting::reply::Reply;
+use redlockd_redis::node::calls::notes;
 use redlockd_redis::node::wire::resp::{self, RespValue};
 use redlockd_redis::node::wire::script_args::ScriptStep;
 use redlockd_redis::node::wire::script_replies;
