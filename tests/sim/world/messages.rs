@@ -100,6 +100,8 @@ pub fn failure_label(code: u32, reason: &str, message: &str) -> &'static str {
         _ if is(ErrorCode::FailedPrecondition) => "failed precondition",
         // A migration can put the names of one request into different groups.
         _ if message.starts_with("more_names: all lock names") => "split names",
+        // An operator can lower `max_ttl` while a request is in flight.
+        _ if message.starts_with("ttl: the requested TTL") => "ttl too long",
         _ => panic!("the proxy rejects a simulated request: {message}"),
     }
 }
