@@ -50,4 +50,5 @@ mod scenarios;
 mod scripted;
 mod stray_proxy;
 mod sweep;
+mod task_panics;
 mod world;

@@ -344,10 +344,10 @@ async fn data_loss_while_lowering(stage: ScenarioDriver) {
 
     stage.require("the command", stage.world.proxy(0).router.set_max_ttl(ttl(1_000)).await.is_ok());
     stage.wait(1_500).await;
-    stage.require(
-        "no longer lease",
-        stage.spawn_acquire_named("other", "eve", 1, TTL_MS).await.unwrap().is_none(),
-    );
+    // The handler would refuse this TTL, but a request can pass it just before the change.
+    let router = &stage.world.proxy(1).router;
+    let request = stage.request("eve", "other", TTL_MS).spec(router.now());
+    stage.require("no longer lease", router.acquire(request).await.is_err());
 
     [0, 1].into_iter().for_each(|proxy| stage.world.proxy(proxy).kill());
     stage.restart_empty(0).await;

@@ -17,6 +17,7 @@ use redlockd_engine::membership::FencingCounterKind;
 use crate::faults::{FaultPlan, SevereFault};
 use crate::oracle::history::{Call, History, LeftoverKey, RecoveryCheck};
 use crate::oracle::{Assumptions, Violation, check_history};
+use crate::task_panics;
 use crate::world::client::{Client, Outcome, Workload};
 use crate::world::session_client::{SessionClient, session_ttls};
 use crate::world::{self, SecondProxyConfig, World, WorldConfig};
@@ -255,6 +256,7 @@ pub fn simulate<F: Future<Output = ()>>(
         .build()
         .expect("a runtime");
 
+    let panics_before = task_panics::count();
     let (history, found, events) = runtime.block_on(async {
         let world = World::new(seed, size, verbose);
         tokio::select! {
@@ -267,6 +269,7 @@ pub fn simulate<F: Future<Output = ()>>(
         (take(&mut state.history), take(&mut state.violations), take(&mut state.events))
     });
 
+    assert_eq!(task_panics::count(), panics_before, "a task of seed {seed} has panicked");
     let violations = check_history(&history, assumptions).into_iter().chain(found).collect();
     RunResult { history, violations, events }
 }
