@@ -10,7 +10,9 @@ use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::groups::builder::{GroupServers, GroupSettings, ProxyBuilder, Server};
 use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::lease::{LockName, Ttl};
-use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
+use redlockd_engine::membership::{
+    ClusterConfig, FencingCounterKind, NodeGroupConfig, SafetyCheck,
+};
 use redlockd_redis::metrics::Registry;
 use redlockd_redis::node::link::LinkConfig;
 use tokio::runtime::{Builder, Runtime};
@@ -60,7 +62,13 @@ impl MemoryCluster {
         let router = builder.build("micro".into(), &[settings()], spawn);
 
         let coordinator = router.weakest().workers[0].coordinator.clone();
+        let started = Instant::now();
         while coordinator.voting() < NODES || coordinator.ready().is_err() {
+            assert!(
+                started.elapsed() < TIMEOUT,
+                "the proxy is not ready: {:?}",
+                coordinator.ready()
+            );
             sleep(Duration::from_millis(1)).await;
         }
         Self { coordinator, caller_info: Arc::default() }
@@ -100,7 +108,7 @@ fn settings() -> GroupSettings<'static> {
         group: NodeGroupConfig { key_prefix: "lock:".into(), ..NodeGroupConfig::default() },
     };
 
-    GroupSettings::new(cluster, move || {
+    let servers = move || {
         let server = |address: &Arc<str>| Server {
             address: address.clone(),
             node: Box::new(MemoryNode::new(address, &names.join(","))),
@@ -110,5 +118,11 @@ fn settings() -> GroupSettings<'static> {
             nodes: names.iter().map(server).collect(),
             counter: Some(server(&"fence".into())),
         }
-    })
+    };
+    // The nodes answer only the operations of an acquire and a release.
+    GroupSettings {
+        runs_periodic_jobs: false,
+        lifted_checks: SafetyCheck::ALL.into(),
+        ..GroupSettings::new(cluster, servers)
+    }
 }
