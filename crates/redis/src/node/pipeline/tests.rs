@@ -38,6 +38,7 @@ impl CommandTransport for ScriptedServer {
 }
 
 /// Returns the command names in a request. Scripts appear as their name and operation letters.
+/// A change of the record appears as `M`.
 fn summarize_commands(mut request: &[u8]) -> String {
     let mut shown = Vec::new();
     while let Some((Ok(RespValue::List(words)), length)) = resp::read(request).unwrap() {
@@ -53,9 +54,10 @@ fn summarize_commands(mut request: &[u8]) -> String {
         let letters = words
             .iter()
             .skip(2)
+            .map(|word| if word == "swap_record" { "M" } else { word })
             .filter(|word| word.len() == 1 && word.as_bytes()[0].is_ascii_uppercase());
         shown.push(match &*words[0] {
-            "EVAL" | "EVALSHA" => format!("{name}:{}", letters.cloned().collect::<String>()),
+            "EVAL" | "EVALSHA" => format!("{name}:{}", letters.collect::<String>()),
             command => command.to_owned(),
         });
         request = &request[length..];
