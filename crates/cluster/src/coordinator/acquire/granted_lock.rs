@@ -1,61 +1,21 @@
 //! Calculates the validity of the lock that an attempt has won, and delivers or releases it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::fencing::Token;
+use redlockd_engine::lease::LockName;
 use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity};
-use redlockd_engine::lease::{LockName, OwnerLabel};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::semaphore::slot_of;
 use redlockd_redis::metrics::AttemptOutcome;
 use tokio::time::Instant;
 
 use super::grant::GrantedLocks;
-use super::request::{AcquireError, AcquireRequest, CallerInfo, QueuePosition};
-use super::vote_collector::{VoteCollector, whole_millis};
+use super::request::{AcquireError, QueuePosition};
+use super::vote_collector::VoteCollector;
 use crate::coordinator::inspect::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::operation_log;
-
-/// The fields of a request that an attempt copies, because its grant outlives the request.
-pub(super) struct Requester {
-    owner: Option<OwnerLabel>,
-    caller_info: Arc<CallerInfo>,
-    min_validity_ms: u64,
-    received: Instant,
-    /// The time that the client had already waited before it resent this request.
-    waited: Duration,
-    /// Whether the lock is one key of a multi-key request.
-    is_part: bool,
-    passes_writers: bool,
-}
-
-impl Requester {
-    pub(super) fn of(spec: &AcquireRequest) -> Self {
-        Self {
-            owner: spec.owner.clone(),
-            caller_info: spec.caller.clone(),
-            min_validity_ms: spec.min_validity_ms,
-            received: spec.received,
-            waited: spec.options.waited,
-            is_part: spec.is_part,
-            passes_writers: spec.passes_writers(),
-        }
-    }
-
-    /// Returns how long this request for a shared lock has waited at `now`, in milliseconds.
-    ///
-    /// The nodes refuse the request if a writer has waited longer. Returns `u32::MAX` if the
-    /// request is allowed to skip waiting writers.
-    pub(super) fn waited_ms(&self, now: Instant) -> u64 {
-        if self.passes_writers {
-            u32::MAX.into()
-        } else {
-            whole_millis(now - self.received + self.waited)
-        }
-    }
-}
 
 impl VoteCollector {
     /// Returns the lease's remaining validity, or `None` if it is below the requested minimum.

@@ -11,8 +11,7 @@ use redlockd_engine::waiting::wait_queue;
 use redlockd_engine::waiting::wait_report::{self, MAX_REPORTED_WAITERS};
 use tokio::time::Instant;
 
-use super::request::AcquireRequest;
-use super::vote_collector::whole_millis;
+use super::request::{AcquireRequest, whole_millis};
 use super::wait_queue::{LocalWaitQueues, Waiter};
 
 /// How long a caller must wait before its wait queue is reported to other proxies. Shorter waits

@@ -12,8 +12,7 @@ use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use redlockd_redis::node::reserved_keys::TURN_PREFIX;
 use tokio::time::Instant;
 
-use super::request::AcquireRequest;
-use super::vote_collector::whole_millis;
+use super::request::{AcquireRequest, whole_millis};
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::post_to_all;
 

@@ -13,8 +13,7 @@ use redlockd_redis::node::calls::writer_intent;
 use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use tokio::time::Instant;
 
-use super::request::{AcquireError, AcquireRequest, request_hash};
-use super::vote_collector::whole_millis;
+use super::request::{AcquireError, AcquireRequest, request_hash, whole_millis};
 use crate::coordinator::Coordinator;
 
 /// The TTL of the marker with which a waiting writer blocks new readers. It limits how long an

@@ -133,7 +133,7 @@ fn has_reserved_block(reply: &Reply) -> bool {
 }
 
 /// Returns whether a node stores the requested token block or a later one.
-pub(super) fn covers_block(reply: &Reply) -> bool {
+pub(in crate::coordinator) fn covers_block(reply: &Reply) -> bool {
     matches!(reply, Reply::Yes | Reply::Other(_))
 }
 

@@ -421,7 +421,7 @@ impl CounterServerClient {
     ///
     /// `later` is the end of the newer block, which shows that another counter server has taken
     /// over. The hostname is resolved again.
-    pub(super) fn on_stale_block(&self, later: u64) {
+    pub(crate) fn on_stale_block(&self, later: u64) {
         let known = self.min_block_end.fetch_max(later, Ordering::Relaxed);
         if known < later && !self.is_reconnecting() {
             self.state().resolved_at = Some(self.env.now());

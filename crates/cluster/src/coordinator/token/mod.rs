@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 pub mod block_allocator;
 pub mod designated_counter;
-mod designated_token;
 pub mod quorum_counter;
 
 use designated_counter::CounterServerClient;

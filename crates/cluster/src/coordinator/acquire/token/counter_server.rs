@@ -14,10 +14,10 @@ use redlockd_engine::voting::round::FencingTokenVerdict;
 use redlockd_redis::node::Operation;
 use redlockd_redis::node::reserved_keys::BLOCK_KEY;
 
-use super::block_allocator::covers_block;
-use super::designated_counter::{CounterServerClient, IssuedToken};
 use crate::coordinator::acquire::vote_collector::VoteCollector;
 use crate::coordinator::fanout::ask;
+use crate::coordinator::token::block_allocator::covers_block;
+use crate::coordinator::token::designated_counter::{CounterServerClient, IssuedToken};
 
 /// The interval at which an attempt that has used half of its TTL checks the counter server.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
