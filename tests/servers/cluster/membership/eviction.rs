@@ -118,10 +118,12 @@ async fn evictions_from_before_an_upgrade_cause_no_recovery() {
 
     cluster.nodes[0].cli(&["SET", "cached", "1", "EX", "300"]);
     evict(&cluster.nodes[0]);
-    let before = record(&cluster.nodes[0]);
+    let before = record(&cluster.nodes[0]).unwrap();
 
     let _proxy = cluster.proxy().start().await;
-    assert_eq!(record(&cluster.nodes[0]), before);
+    // The proxy may update the time at which the key prefix was last used.
+    let after = record(&cluster.nodes[0]).unwrap();
+    assert_eq!(MembershipRecord { prefixes: before.prefixes.clone(), ..after }, before);
 }
 
 #[tokio::test]
