@@ -1,7 +1,7 @@
 //! Builds a proxy's router, coordinators and node links.
 //!
-//! The binary, the simulation, the paused tests and `make micro` all use this builder. They differ
-//! only in the [`Env`] and the [`Node`]s that they pass to it.
+//! The binary, the simulation, the paused tests and `make micro` all use this builder. Each passes
+//! its own [`Env`] and [`Node`]s, and the last two turn off the periodic jobs.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -109,10 +109,8 @@ impl Registry {
         self.metrics_with_groups(nodes, fence, &[])
     }
 
-    /// Registers the metrics for one of the proxy's groups of Redis nodes.
-    ///
-    /// `nodes` are the addresses of the group's lock nodes, and `fence` is the address of its
-    /// counter server. `groups` names all groups of the proxy.
+    /// Registers the metrics like [`Self::metrics`], and also the gauges of each node group in
+    /// `groups`.
     pub fn metrics_with_groups(
         &self,
         nodes: &[Arc<str>],
