@@ -6,6 +6,7 @@ use futures::future::join_all;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::HoldRepair;
+use redlockd_cluster::groups::hold_change::HoldChange;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::operations::long_hold::MAX_INDEX_SIZE;
@@ -15,7 +16,7 @@ use redlockd_redis::node::operation::Function;
 use crate::fake_redis::EvictionPolicy;
 use crate::faults::{Fault, SurvivingData};
 use crate::oracle::history::RunTime;
-use crate::partial::{is_lease_traffic, ttl};
+use crate::partial::{is_lease_traffic, name, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::net::NetworkRoute;
 use crate::world::proxy::{CancelSignal, LockRequest};
@@ -24,6 +25,7 @@ use crate::world::{EU, WorldConfig};
 
 pub const TTL_MS: u64 = 1_500;
 pub const HOLD: Duration = Duration::from_hours(23);
+const SHORTENED_HOLD: Duration = Duration::from_secs(15);
 const PREFIX: &str = "orders/";
 pub const LOCK: &str = "orders/42";
 const BOTH_GROUPS: [usize; 6] = [0, 1, 2, 4, 5, 6];
@@ -59,6 +61,18 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             boxed(quick_rolling_restart(stage))
         }),
         scenario("shortened hold", 3, false, |stage| boxed(shortened_hold(stage))),
+        scenario("missed release of a hold", 3, false, |stage| {
+            boxed(missed_shortening(stage, ShortenedBy::Release))
+        }),
+        scenario("missed change of a hold", 3, false, |stage| {
+            boxed(missed_shortening(stage, ShortenedBy::Change))
+        }),
+        scenario("hold is shortened and lengthened", 3, false, |stage| {
+            boxed(shortened_and_lengthened(stage))
+        }),
+        scenario("only an outdated copy of a hold", 3, false, |stage| {
+            boxed(only_an_outdated_copy(stage))
+        }),
         scenario("hold replaces a cancelled one", 3, true, |stage| {
             boxed(hold_replaces_a_cancelled_one(stage))
         }),
@@ -101,7 +115,7 @@ impl ScenarioDriver {
             self.try_acquire("rival", proxy, TTL_MS).await.is_none(),
         );
 
-        let status = self.world.proxy(proxy).router.get(&crate::partial::name(LOCK)).await;
+        let status = self.world.proxy(proxy).router.get(&name(LOCK)).await;
         let left =
             status.ok().and_then(|status| status.held).map_or(Duration::ZERO, |held| held.left);
         self.require("the time of the hold", left.abs_diff(HOLD) < HOLD / 100);
@@ -345,6 +359,88 @@ async fn shortened_hold(stage: ScenarioDriver) {
     stage.wait_for_voters(1, 3).await;
 
     stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
+}
+
+/// The operation that gives a hold an earlier end.
+enum ShortenedBy {
+    Release,
+    Change,
+}
+
+/// Releases a hold for `keep_for` through proxy 0, whose requests do not reach the servers `missed`.
+async fn release_hold(stage: &ScenarioDriver, id: &LockId, missed: &[usize], keep_for: Duration) {
+    stage.stop_holding();
+    let outcome = stage.without(0, missed, stage.world.proxy(0).release(id, keep_for)).await;
+    stage.require("the release", outcome == Ok(ReleaseOutcome::Released));
+}
+
+/// Changes a hold's time through proxy 0, which has lost its connections to the servers `missed`.
+async fn change_hold(stage: &ScenarioDriver, missed: &[usize], hold_for: Duration) {
+    let span = Duration::from_secs(2);
+    for &site in missed {
+        let fault = Fault::Blackhole { proxy: 0, site, requests: true, replies: true, span };
+        fault.inject(&stage.world).await;
+    }
+    let heals = stage.world.shared.now() + span;
+
+    let outcome = stage.world.proxy(0).router.change_hold(&name(LOCK), hold_for).await;
+    stage.require("the change", matches!(outcome, Ok(HoldChange::Changed(_))));
+    stage.world.shared.time.until(heals).await;
+}
+
+/// Shortens a hold on all nodes but one, which is then a source of a resync. The seed decides
+/// whether that happens before or after the new end.
+async fn missed_shortening(stage: ScenarioDriver, operation: ShortenedBy) {
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    stage.wait(100).await;
+    match operation {
+        ShortenedBy::Release => release_hold(&stage, &id, &[2], SHORTENED_HOLD).await,
+        ShortenedBy::Change => {
+            release_hold(&stage, &id, &[], HOLD).await;
+            change_hold(&stage, &[2], SHORTENED_HOLD).await;
+        }
+    }
+    let has_ended = stage.world.shared.now() + SHORTENED_HOLD + Duration::from_secs(2);
+
+    if stage.world.shared.one_in(2) {
+        stage.restart_and_rejoin(0).await;
+        stage.require("no lock yet", stage.try_acquire("rival", 1, TTL_MS).await.is_none());
+        stage.world.shared.time.until(has_ended).await;
+    } else {
+        stage.world.shared.time.until(has_ended).await;
+        stage.restart_and_rejoin(0).await;
+    }
+    stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
+}
+
+/// Shortens a hold and lengthens it again. Each change misses another node.
+async fn shortened_and_lengthened(stage: ScenarioDriver) {
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    release_hold(&stage, &id, &[], HOLD).await;
+    change_hold(&stage, &[2], SHORTENED_HOLD).await;
+    stage.wait_for_voters(0, 3).await;
+    change_hold(&stage, &[1], HOLD).await;
+
+    stage.world.shared.sleep(2 * SHORTENED_HOLD).await;
+    stage.restart_and_rejoin(0).await;
+    stage.require_hold(1).await;
+}
+
+/// Restarts the only node that has received both a hold and its shortening. A node that has
+/// received only the shortening's tombstone must then keep the lock until the new end.
+async fn only_an_outdated_copy(stage: ScenarioDriver) {
+    let extends = |op: &Operation| op.function() == Some(Function::ExtendHold);
+    stage.drop_requests(0, &[1], Some(extends));
+    let request = LockRequest { hold_for: Some(2 * HOLD), ..stage.request("ann", LOCK, TTL_MS) };
+    let Some(id) = stage.hold(0, &request).await else { return };
+
+    stage.drop_requests(0, &[2], Some(|op| op.key().starts_with("lock:")));
+    release_hold(&stage, &id, &[], HOLD).await;
+    stage.wait(2 * TTL_MS).await;
+    stage.drop_requests(0, &[2], None);
+
+    stage.restart_and_rejoin(0).await;
+    stage.require_hold(1).await;
 }
 
 /// Moves a new hold to a group that still stores a cancelled one under the same name.

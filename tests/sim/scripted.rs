@@ -30,7 +30,7 @@ use crate::{
 pub const LONG_TTL_MS: u64 = 60_000;
 
 /// The number of seeds for each scenario. A slow one runs only with the last, which a sample omits.
-const SEEDS: u64 = 10;
+pub const SEEDS: u64 = 10;
 
 const NAME: &str = "orders/42";
 
@@ -60,7 +60,7 @@ impl ScriptedScenario {
     ///
     /// With a long node timeout, only exclusion, tokens, recovery, session events and the starvation
     /// of writers are checked, because proxies then wait for nodes that are late or gone.
-    fn violation(&self, seed: u64, verbose: bool) -> Option<Violation> {
+    pub fn violation(&self, seed: u64, verbose: bool) -> Option<Violation> {
         let judged = run_script(seed, self.size, verbose, self.script);
         judged.history.lines().iter().filter(|_| verbose).for_each(|line| println!("{line}"));
 
@@ -125,6 +125,12 @@ fn all() -> Vec<ScriptedScenario> {
     .concat()
 }
 
+/// Returns the scenario called `name`. Panics if there is none.
+pub fn named(name: &str) -> ScriptedScenario {
+    let scenario = all().into_iter().find(|scenario| scenario.name == name);
+    scenario.unwrap_or_else(|| panic!("there is no scenario called {name:?}"))
+}
+
 /// Returns the seed, name and violation of the first scenario that fails.
 fn first_failure(seeds: u64) -> Option<(u64, &'static str, String)> {
     let scenarios = all();
@@ -145,10 +151,7 @@ fn every_scripted_scenario_passes() {
         return assert_eq!(first_failure(sample_of(SEEDS)), None);
     };
 
-    let scenario = all()
-        .into_iter()
-        .find(|scenario| scenario.name == name)
-        .unwrap_or_else(|| panic!("SIM_STORY={name}: there is none"));
+    let scenario = named(&name);
     match env_number("SIM_SEEDS") {
         Some(seeds) => {
             assert_eq!(

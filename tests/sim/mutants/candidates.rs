@@ -5,6 +5,7 @@ use super::trial::Trial;
 use crate::faults::SevereFault;
 use crate::oracle::Assumptions;
 use crate::random_runs::{COUNTER_KINDS, RunVariant, env_number, run_one};
+use crate::scripted;
 
 /// The number of seeds after which a mutant has survived, unless `SIM_SEEDS` is set.
 const MAX_SEEDS: u64 = 200;
@@ -73,6 +74,9 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
 /// The number of seeds after which one of those mutants has survived, unless `SIM_SEEDS` is set.
 const MAX_RANDOM_RUN_SEEDS: u64 = 2_500;
 
+/// The mutants that only a scripted scenario catches, each with the name of that scenario.
+const SCRIPTED_MUTANTS: &[(&str, &str)] = &[("shortened-hold-returns", "missed change of a hold")];
+
 /// Returns all runs that `mutant` must pass to survive.
 pub fn for_mutant(mutant: &str, hint: Option<&Hint>) -> Vec<Trial> {
     let required = RANDOM_RUN_MUTANTS.iter().find(|(name, ..)| *name == mutant);
@@ -81,6 +85,12 @@ pub fn for_mutant(mutant: &str, hint: Option<&Hint>) -> Vec<Trial> {
             .flat_map(|seed| random_trials(seed, variant))
             .map(|trial| trial.requiring(invariant))
             .collect()
+    } else if let Some((_, name)) = SCRIPTED_MUTANTS.iter().find(|(name, _)| *name == mutant) {
+        let trial = |seed| {
+            let scenario = scripted::named(name);
+            Trial::new(seed, name, move || Vec::from_iter(scenario.violation(seed, false)))
+        };
+        (1..=scripted::SEEDS).map(trial).collect()
     } else {
         crate::sweep::mutants::trials(mutant).unwrap_or_else(|| {
             all_random_trials(env_number("SIM_SEEDS").unwrap_or(MAX_SEEDS)).collect()

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::metadata::LeaseMetadata;
+use redlockd_engine::lease::tombstone::TombstoneKind;
 use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::lease::{LockName, LockValue};
 use redlockd_engine::operations::long_hold::DesiredHoldState;
@@ -102,7 +103,8 @@ async fn write_next_version(
     }
 
     let ms = ceil_millis(hold_for);
-    let hold = hold.with_time(ms + group.drift().drift_ms(ms)).ok_or_else(unconfirmed_hold)?;
+    let left_ms = ms + group.drift().drift_ms(ms);
+    let hold = hold.with_time(left_ms).ok_or_else(unconfirmed_hold)?;
     let value = hold.value.clone();
     // No holder relies on a released lease, so the key may become shorter than any lease.
     let goals = [DesiredHoldState { hold: Some(hold), witness: None, longest_lease_ms: 0 }];
@@ -110,8 +112,15 @@ async fn write_next_version(
     let outcomes = store
         .copy(&store, store.nodes(), &keys, &readings, &goals, &CopyPrecondition::Always)
         .await;
-    match outcomes.into_iter().next() {
-        Some(outcome) if group.quorum().reached(outcome.writes) => Ok(HoldChange::Changed(value)),
-        outcome => Err(outcome.and_then(|outcome| outcome.error).unwrap_or_else(unconfirmed_hold)),
+    let outcome = outcomes.into_iter().next().unwrap_or_default();
+    if !group.quorum().reached(outcome.writes) {
+        return Err(outcome.error.unwrap_or_else(unconfirmed_hold));
     }
+
+    // A resync could copy the old time from a node that has missed the change.
+    if outcome.writes < group.quorum().listed() {
+        let kind = TombstoneKind::MinimumHold(left_ms);
+        store.store_tombstone(group.tombstone(kind, keys[0].clone(), &value)).await?;
+    }
+    Ok(HoldChange::Changed(value))
 }

@@ -34,8 +34,12 @@ pub enum TombstoneKind {
     /// That group might have stored an outdated version of the lease, so the tombstone does not
     /// cover later versions.
     ReleasedInSource,
-    /// The lease was revoked, or released before its minimum hold time. It still blocks the lock.
+    /// The lease was revoked. It still blocks the lock.
     Closed,
+    /// The lease was released, and blocks the lock for this number of milliseconds.
+    ///
+    /// The tombstone closes the lease. If the lease has a longer hold, it also records the new end.
+    MinimumHold(u64),
     /// An operator deleted the lease. The tombstone applies to every lock value that the lease has
     /// had.
     Deleted,
@@ -52,7 +56,7 @@ impl TombstoneKind {
         match self {
             Self::Released => format!("r{hash:032x}{:08x}", identity.version.wrapping_add(1)),
             Self::ReleasedInSource => format!("r{hash:032x}{:08x}", identity.version),
-            Self::Closed => format!("c{hash:032x}"),
+            Self::Closed | Self::MinimumHold(_) => format!("c{hash:032x}"),
             Self::Deleted => deletion_member(hash),
         }
     }
@@ -61,18 +65,18 @@ impl TombstoneKind {
     ///
     /// [`Self::member`] alone stands for the release of the previous version's first attempt. This
     /// member is `v`, the same hash, and the released version and attempt in hex.
+    ///
+    /// For a minimum hold, the letter is `s`, and `:` and the milliseconds follow. A node stores
+    /// that member as a [`Shortening`].
     pub fn released_value_member(self, key: &str, value: &LockValue) -> Option<String> {
         let LeaseIdentity { key: secret, version, attempt, .. } = value.identity();
-        let is_needed = match self {
-            Self::Released => attempt > FIRST_ATTEMPT,
-            Self::ReleasedInSource => true,
-            Self::Closed | Self::Deleted => false,
-        };
-        if !is_needed {
-            return None;
+        let revision = || format!("{:032x}{version:08x}{attempt:x}", lease_hash(key, secret));
+        match self {
+            Self::Released if attempt <= FIRST_ATTEMPT => None,
+            Self::Released | Self::ReleasedInSource => Some(format!("v{}", revision())),
+            Self::MinimumHold(ms) => Some(format!("s{}:{ms}", revision())),
+            Self::Closed | Self::Deleted => None,
         }
-
-        Some(format!("v{:032x}{version:08x}{attempt:x}", lease_hash(key, secret)))
     }
 }
 
@@ -103,7 +107,11 @@ struct Revision {
 }
 
 impl Revision {
-    /// Parses the version and attempt of a `v` member.
+    fn of(copy: &LeaseIdentity) -> Self {
+        Self { version: copy.version, attempt: copy.attempt }
+    }
+
+    /// Parses the version and attempt of a `v` or `s` member.
     fn parse(text: &str) -> Option<Self> {
         let (version, attempt) = text.split_at_checked(8)?;
         Some(Self {
@@ -120,6 +128,38 @@ impl Revision {
     }
 }
 
+/// The record that a quorum has made a long hold end before its index entry.
+///
+/// The member expires with that entry, because an outdated copy can last as long. It ends with `-`
+/// and the milliseconds by which the hold ends earlier, so it stays correct on any node's clock.
+struct Shortening {
+    /// The value that a quorum has released or written.
+    revision: Revision,
+    /// The milliseconds that the hold had left when the member was read.
+    left_ms: u64,
+}
+
+impl Shortening {
+    /// Parses what follows the hash in an `s` member that expires in `member_ms`.
+    fn parse(text: &str, member_ms: u64) -> Option<Self> {
+        let (revision, earlier_ms) = text.split_once('-')?;
+        Some(Self {
+            revision: Revision::parse(revision)?,
+            left_ms: member_ms.saturating_sub(earlier_ms.parse().ok()?),
+        })
+    }
+
+    /// Returns whether the new end applies to `copy`.
+    fn covers(&self, copy: &LeaseIdentity) -> bool {
+        match copy.form {
+            LeaseForm::Active => !Revision::of(copy).is_later_than(self.revision),
+            // This form has lost its attempt, so it can stand for a later one that is still in use.
+            LeaseForm::Revoked => false,
+            LeaseForm::MinimumHold => !is_later_version(copy.version, self.revision.version),
+        }
+    }
+}
+
 /// The tombstones of one lease under one key.
 #[derive(Default)]
 struct LeaseTombstones {
@@ -127,6 +167,7 @@ struct LeaseTombstones {
     released: Option<Revision>,
     /// The highest version that a node with these tombstones refuses to renew.
     refused_version: Option<u32>,
+    shortenings: Vec<Shortening>,
     is_closed: bool,
     is_deleted: bool,
 }
@@ -152,8 +193,19 @@ impl LeaseTombstones {
     }
 
     fn has_released(&self, copy: &LeaseIdentity) -> bool {
-        let revision = Revision { version: copy.version, attempt: copy.attempt };
-        self.released.is_some_and(|released| !revision.is_later_than(released))
+        self.released.is_some_and(|released| !Revision::of(copy).is_later_than(released))
+    }
+
+    /// Returns the milliseconds that the latest shortening leaves to `copy`. Each node measures a
+    /// shortening on its own clock, so the longest of one version applies.
+    fn shortened_ms(&self, copy: &LeaseIdentity) -> Option<u64> {
+        let latest = self.shortenings.iter().filter(|it| it.covers(copy)).reduce(|one, other| {
+            let is_later = is_later_version(other.revision.version, one.revision.version);
+            let is_longer =
+                other.revision.version == one.revision.version && other.left_ms > one.left_ms;
+            if is_later || is_longer { other } else { one }
+        });
+        latest.map(|shortening| shortening.left_ms)
     }
 }
 
@@ -167,8 +219,9 @@ pub struct Tombstones {
 }
 
 impl Tombstones {
-    /// Adds one member of a node's tombstone set. Ignores members in an unknown format.
-    pub fn add(&mut self, member: &str) {
+    /// Adds one member of a node's tombstone set or hold index, which expires in `left_ms`. Ignores
+    /// members in an unknown format.
+    pub fn add(&mut self, member: &str, left_ms: u64) {
         if member == OVERFLOW_MARKER {
             self.has_overflowed = true;
             return;
@@ -189,6 +242,9 @@ impl Tombstones {
                 if let Some(revision) = Revision::parse(suffix) {
                     lease.add_release(revision);
                 }
+            }
+            "s" if !mutant!("shortened-hold-returns") => {
+                lease.shortenings.extend(Shortening::parse(suffix, left_ms));
             }
             "c" => lease.is_closed = true,
             "d" => lease.is_deleted = true,
@@ -230,7 +286,7 @@ impl Tombstones {
     /// revoked, or released but still blocking the lock for its minimum hold time.
     pub(crate) fn form_of(&self, key: &str, copy: &LeaseIdentity) -> Option<LeaseForm> {
         let Some(lease) = self.of_lease(key, copy) else { return Some(copy.form) };
-        if lease.is_deleted {
+        if lease.is_deleted || lease.shortened_ms(copy) == Some(0) {
             return None;
         }
         if mutant!("closed-lease-is-dropped") && lease.is_closed {
@@ -243,6 +299,13 @@ impl Tombstones {
             LeaseForm::Active if lease.is_closed => Some(LeaseForm::Revoked),
             form => Some(form),
         }
+    }
+
+    /// Returns how many of the `stored_ms` of `copy` still count. A node that has missed the
+    /// shortening of a long hold stores too many.
+    pub(crate) fn left_ms(&self, key: &str, copy: &LeaseIdentity, stored_ms: u64) -> u64 {
+        let shortened_ms = self.of_lease(key, copy).and_then(|lease| lease.shortened_ms(copy));
+        shortened_ms.map_or(stored_ms, |ms| ms.min(stored_ms))
     }
 
     /// Returns whether `copy` may have ended, although [`Self::form_of`] keeps it.
@@ -269,8 +332,8 @@ mod tests {
 
     fn with(kind: TombstoneKind, value: &LockValue) -> Tombstones {
         let mut tombstones = Tombstones::default();
-        tombstones.add(&kind.member("lock:a", value));
-        tombstones.add(&kind.released_value_member("lock:a", value).unwrap_or_default());
+        tombstones.add(&kind.member("lock:a", value), 1);
+        tombstones.add(&kind.released_value_member("lock:a", value).unwrap_or_default(), 1);
         tombstones
     }
 
@@ -300,6 +363,46 @@ mod tests {
         assert_eq!(forms(TombstoneKind::Deleted), [None; 4]);
     }
 
+    /// Adds the member that a node stores if `value` has `left_ms` of an entry of 90 s.
+    fn shorten(tombstones: &mut Tombstones, value: &LockValue, left_ms: u64) {
+        let sent = TombstoneKind::MinimumHold(0).released_value_member("lock:a", value).unwrap();
+        tombstones.add(&sent.replace(":0", &format!("-{}", 90_000 - left_ms)), 90_000);
+    }
+
+    #[test]
+    fn a_shortening_limits_no_value_on_which_a_holder_may_rely() {
+        let first = LockValue::with_head(u128::MAX, None, None);
+        let adopted =
+            |attempt| first.adopted(AcquireAttemptId { request: 1, attempt, try_number: 1 });
+        let released = adopted(1).in_form(LeaseForm::MinimumHold);
+        let covered = [first.clone(), adopted(1), released.clone()];
+        let others = [adopted(2), adopted(1).in_form(LeaseForm::Revoked), released.next_version()];
+
+        for left_ms in [0, 5_000] {
+            let mut tombstones = Tombstones::default();
+            shorten(&mut tombstones, &adopted(1), left_ms);
+            let state = |copy: &LockValue| {
+                let exists = tombstones.form_of("lock:a", &copy.identity()).is_some();
+                (exists, tombstones.left_ms("lock:a", &copy.identity(), 80_000))
+            };
+            assert_eq!(covered.each_ref().map(state), [(left_ms > 0, left_ms); 3]);
+            assert_eq!(others.each_ref().map(state), [(true, 80_000); 3]);
+        }
+    }
+
+    #[test]
+    fn the_longest_shortening_of_the_latest_version_applies() {
+        let first = LockValue::with_head(u128::MAX, None, None).in_form(LeaseForm::MinimumHold);
+        let second = first.next_version();
+        let mut tombstones = Tombstones::default();
+        for (value, left_ms) in [(&second, 7), (&first, 50), (&second, 9), (&second, 8)] {
+            shorten(&mut tombstones, value, left_ms);
+        }
+
+        assert_eq!(tombstones.left_ms("lock:a", &first.identity(), 80_000), 9);
+        assert_eq!(tombstones.left_ms("lock:a", &first.identity(), 3), 3);
+    }
+
     proptest::proptest! {
         #[test]
         fn a_release_ends_no_later_attempt(nonce: u128, released in 1..40_u32, stored in 1..40_u32) {
@@ -319,7 +422,7 @@ mod tests {
         let mut tombstones = with(TombstoneKind::Deleted, &ended);
         ["", "x", "ü0000000000000000000000000000000ü"]
             .into_iter()
-            .for_each(|member| tombstones.add(member));
+            .for_each(|member| tombstones.add(member, 1));
         assert_eq!(tombstones.form_of("lock:b", &ended.identity()), Some(LeaseForm::Active));
         assert_eq!(tombstones.form_of("lock:a", &other.identity()), Some(LeaseForm::Active));
         assert!(!tombstones.has_overflowed());

@@ -75,6 +75,8 @@ pub const ALL: &[(&str, &str)] = &[
      "a lease is reported as lost when its move to another session has reached only some nodes"),
     ("closed-lease-is-dropped",
      "node recovery drops a revoked lease on which its holder might still rely"),
+    ("shortened-hold-returns",
+     "node recovery restores the old length of a hold from a node that has missed its shortening"),
     ("revocation-skips-the-destination",
      "a lease revoked while it migrates to another node group can be renewed again in that group"),
     ("commit-awaits-recovery",

@@ -120,12 +120,14 @@ impl ObservedLockValue {
 
     /// Returns this value, or `None` if a tombstone shows that its lease has ended.
     ///
-    /// Only the tombstones of the Redis key `key` apply. They can also mark the lease as revoked.
+    /// Only the tombstones of the Redis key `key` apply. They can also mark the lease as revoked,
+    /// or shorten it.
     pub(crate) fn unless_ended(mut self, key: &str, tombstones: &Tombstones) -> Option<Self> {
         self.is_in_doubt = tombstones.has_overflowed();
         if let Some(identity) = &mut self.identity {
             self.is_in_doubt |= tombstones.is_in_doubt(key, identity);
             self.is_in_doubt |= tombstones.may_be_pruned(key, identity, self.outlasts_leases);
+            self.left_ms = tombstones.left_ms(key, identity, self.left_ms);
             identity.form = tombstones.form_of(key, identity)?;
         }
         Some(self)

@@ -22,7 +22,6 @@ use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::vote_tally::ScanEligibility;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::voting::reply::{NodeErrorKind, StoredLock};
-use redlockd_redis::node::Key;
 use redlockd_redis::node::calls::{
     Call, CallReply, ExpiringEntries, FIRST_PAGE, WriteOutcome, holds, locks, notes,
 };
@@ -30,7 +29,9 @@ use redlockd_redis::node::link::NodeLink;
 use redlockd_redis::node::operation::CopyPrecondition;
 use redlockd_redis::node::reserved_keys::RECORD_KEY;
 use redlockd_redis::node::time_and_random::Env;
+use redlockd_redis::node::{Key, Operation};
 
+use crate::coordinator::fanout::ask;
 use crate::coordinator::inspect::lease_metadata::{delete_metadata, metadata_key};
 use crate::coordinator::named_call::{self, CallResult};
 use crate::coordinator::operation_log::{self, Votes};
@@ -197,6 +198,18 @@ impl<'a> HoldStore<'a> {
     async fn send_to_all<T: CallReply>(&self, call: Call<T>) -> Vec<(NodeIndex, CallResult<T>)> {
         let results = join_all(self.nodes.iter().map(|node| self.send(node, call.clone()))).await;
         self.nodes.iter().zip(results).collect()
+    }
+
+    /// Sends a tombstone to every node of this store. Fails unless a quorum has stored it.
+    pub(crate) async fn store_tombstone(&self, tombstone: Operation) -> Result<(), NodeErrorKind> {
+        let writes =
+            self.nodes.iter().map(|node| ask(&self.links[node], tombstone.clone(), self.env));
+        let replies = join_all(writes).await;
+        let mut errors =
+            Vec::from_iter(replies.into_iter().filter_map(|(reply, _)| <()>::decode(reply).err()));
+
+        let has_quorum = self.quorum.reached(self.nodes.count() - errors.len());
+        errors.pop().filter(|_| !has_quorum).map_or(Ok(()), Err)
     }
 
     /// Reads `keys` on every node of this store.

@@ -197,7 +197,7 @@ impl Coordinator {
     ///
     /// The tombstone lasts twice as long as the longest lease, because an in-flight renewal can
     /// extend a leftover copy of the lease once.
-    pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Operation {
+    pub(crate) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Operation {
         let mut members = kind.member(&key, value);
         let mut keys = pack([&key]);
         if let Some(second) = kind.released_value_member(&key, value) {

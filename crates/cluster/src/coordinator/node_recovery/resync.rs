@@ -188,8 +188,8 @@ impl<'a> Resync<'a> {
                 let Some(ms) = page.iter().map(|(_, left_ms)| *left_ms).max() else { break };
 
                 let members: Vec<&str> = page.iter().map(|(member, _)| &**member).collect();
-                for member in &members {
-                    tombstones.add(member);
+                for (member, left_ms) in &page {
+                    tombstones.add(member, *left_ms);
                 }
 
                 let copy = Operation::add_tombstones(members.join(" ").into(), ms, Arc::default());
@@ -223,7 +223,7 @@ impl<'a> Resync<'a> {
 
             for (member, ms) in &page.members {
                 if long_hold::is_tombstone(member) {
-                    tombstones.add(member)
+                    tombstones.add(member, *ms)
                 } else {
                     holds.add(source, member, *ms)
                 }

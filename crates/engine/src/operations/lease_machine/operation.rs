@@ -154,7 +154,8 @@ impl LeaseOperation {
             Self::Release(ReleasedBy::Holder | ReleasedBy::Session) => {
                 Some(TombstoneKind::Released)
             }
-            Self::Revoke | Self::MinimumHold(_) => Some(TombstoneKind::Closed),
+            Self::Revoke => Some(TombstoneKind::Closed),
+            Self::MinimumHold(ms) => Some(TombstoneKind::MinimumHold(*ms)),
             Self::Delete => Some(TombstoneKind::Deleted),
             _ => None,
         }
