@@ -70,6 +70,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("hold is shortened and lengthened", 3, false, |stage| {
             boxed(shortened_and_lengthened(stage))
         }),
+        scenario("repeated release of a hold", 3, false, |stage| boxed(repeated_release(stage))),
         scenario("only an outdated copy of a hold", 3, false, |stage| {
             boxed(only_an_outdated_copy(stage))
         }),
@@ -423,6 +424,18 @@ async fn shortened_and_lengthened(stage: ScenarioDriver) {
 
     stage.world.shared.sleep(2 * SHORTENED_HOLD).await;
     stage.restart_and_rejoin(0).await;
+    stage.require_hold(1).await;
+}
+
+/// Repeats a release with a shorter time, which must not end the released hold.
+async fn repeated_release(stage: ScenarioDriver) {
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    release_hold(&stage, &id, &[], HOLD).await;
+    release_hold(&stage, &id, &[2], Duration::from_secs(1)).await;
+
+    stage.wait(2_000).await;
+    stage.start_repairs(1);
+    stage.wait(6_000).await;
     stage.require_hold(1).await;
 }
 

@@ -149,13 +149,13 @@ impl Shortening {
         })
     }
 
-    /// Returns whether the new end applies to `copy`.
+    /// Returns whether `copy` has missed the shortening. Any other copy has its own correct time.
     fn covers(&self, copy: &LeaseIdentity) -> bool {
         match copy.form {
             LeaseForm::Active => !Revision::of(copy).is_later_than(self.revision),
             // This form has lost its attempt, so it can stand for a later one that is still in use.
             LeaseForm::Revoked => false,
-            LeaseForm::MinimumHold => !is_later_version(copy.version, self.revision.version),
+            LeaseForm::MinimumHold => is_later_version(self.revision.version, copy.version),
         }
     }
 }
@@ -370,13 +370,13 @@ mod tests {
     }
 
     #[test]
-    fn a_shortening_limits_no_value_on_which_a_holder_may_rely() {
+    fn a_shortening_limits_only_the_values_that_have_missed_it() {
         let first = LockValue::with_head(u128::MAX, None, None);
         let adopted =
             |attempt| first.adopted(AcquireAttemptId { request: 1, attempt, try_number: 1 });
         let released = adopted(1).in_form(LeaseForm::MinimumHold);
-        let covered = [first.clone(), adopted(1), released.clone()];
-        let others = [adopted(2), adopted(1).in_form(LeaseForm::Revoked), released.next_version()];
+        let covered = [first.clone(), adopted(1), first.in_form(LeaseForm::MinimumHold)];
+        let others = [adopted(2), adopted(1).in_form(LeaseForm::Revoked), released];
 
         for left_ms in [0, 5_000] {
             let mut tombstones = Tombstones::default();

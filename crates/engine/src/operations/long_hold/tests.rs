@@ -242,6 +242,23 @@ fn an_evicted_hold_is_replaced_unless_a_node_stores_it_or_a_tombstone_has_freed_
     assert_eq!(replacement([Deleted, Released], "- - -"), None);
 }
 
+#[test]
+fn a_copy_that_has_missed_a_shortening_neither_prevents_nor_causes_a_replacement() {
+    let shortening = TombstoneKind::MinimumHold(0)
+        .released_value_member(KEY, &lease(1).next_version())
+        .unwrap()
+        .replace(":0", "-90000");
+    let is_replaced = |marks| {
+        let mut index = index_with_marks(marks);
+        index.add(0, &shortening, 90_000);
+        let hold = read(&index, "- - 1k").hold_to_restore(QuarantineStage::Over, |_| false);
+        hold.is_some_and(|hold| hold.is_replacement())
+    };
+
+    assert!(is_replaced("he he hm"), "the hold was lengthened again, and then evicted");
+    assert!(!is_replaced("hex hex hm"), "the shortened hold has expired");
+}
+
 /// Builds an index of lease 1 from one word per node, with these letters: `h` is the entry, with 90 s
 /// left, and `s` the entry with 6 s. `e` is the eviction marker, and `m` stands for reliable marks.
 /// `x` is the mark of an early end, and a digit that of a new end in as many seconds.
