@@ -9,6 +9,9 @@
 
 include!("redlock.v1.rs");
 
+#[cfg(feature = "json")]
+mod json;
+
 /// Encoded `FileDescriptorSet` of all messages and services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("redlock.descriptors");
 
@@ -28,4 +31,4 @@ pub fn duration(duration: Option<prost_types::Duration>) -> std::time::Duration 
 
 // Only the generator's test uses these crates, but Cargo has no optional dev-dependencies.
 #[cfg(feature = "regenerate")]
-use {protox as _, tonic_prost_build as _};
+use {pbjson_build as _, protox as _, tonic_prost_build as _};

@@ -2,6 +2,7 @@
 //! gRPC.
 //!
 //! Each request is translated into the equivalent gRPC call, so both protocols behave identically.
+//! `json_fast_path` skips the translation of the messages for the most frequent calls.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -237,29 +238,37 @@ fn translate_headers(headers: &mut HeaderMap) -> Result<(), Status> {
     Ok(())
 }
 
-/// Reads the body of a unary request and returns the equivalent gRPC request.
+/// Reads the body of a unary request and decompresses it.
 ///
 /// The body of a rejected request is read too. Many clients report a broken connection if the
 /// response arrives while they are still sending.
 pub(crate) async fn read_request<B>(
     method: Result<MethodDescriptor, ConnectRejection>,
     request: Request<B>,
-) -> Result<(MethodDescriptor, Request<ResponseBody>), ConnectRejection>
+) -> Result<(MethodDescriptor, Request<Bytes>), ConnectRejection>
 where
     B: HttpBody<Data = Bytes, Error = Status> + Unpin,
 {
-    let ConnectEncoding { codec, compression } = ConnectEncoding::of(&request);
+    let compression = ConnectEncoding::of(&request).compression;
     let (head, body) = request.into_parts();
     let body = collect_body(body).await;
     let method = method?;
     let (data, _) = body?;
 
-    let data = compression.decompress(data)?;
+    Ok((method, Request::from_parts(head, compression.decompress(data)?)))
+}
+
+/// Converts the result of [`read_request`] to the equivalent gRPC request.
+pub(super) fn translate_request(
+    codec: Codec,
+    method: &MethodDescriptor,
+    request: Request<Bytes>,
+) -> Result<Request<ResponseBody>, Status> {
     let message = Some(match codec {
-        Codec::Json => framed(&json::parse(method.input(), &data)?),
-        Codec::Proto => frame(UNCOMPRESSED, &data),
+        Codec::Json => framed(&json::parse(method.input(), request.body())?),
+        Codec::Proto => frame(UNCOMPRESSED, request.body()),
     });
-    Ok((method, Request::from_parts(head, ResponseBody::Plain { message, status: false })))
+    Ok(request.map(|_| ResponseBody::Plain { message, status: false }))
 }
 
 /// Converts a unary gRPC response to a Connect response. Errors are always encoded as JSON, even
@@ -314,7 +323,7 @@ where
 }
 
 /// Builds a JSON response, with a trailing newline for curl users.
-fn json_response(status: StatusCode, mut text: Vec<u8>) -> Response<ResponseBody> {
+pub(super) fn json_response(status: StatusCode, mut text: Vec<u8>) -> Response<ResponseBody> {
     text.push(b'\n');
     let mut response = unary_response(Codec::Json, text.into());
     *response.status_mut() = status;
@@ -340,7 +349,7 @@ pub(super) fn error_json(status: &Status) -> Value {
 }
 
 /// Converts a gRPC status to a Connect error response.
-fn error_response(status: &Status) -> Response<ResponseBody> {
+pub(super) fn error_response(status: &Status) -> Response<ResponseBody> {
     let (_, http) = code(status.code());
     let mut response = json_response(http, error_json(status).to_string().into());
 
