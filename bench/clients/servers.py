@@ -4,6 +4,7 @@ import contextlib
 import os
 import select
 import signal
+import statistics
 import subprocess
 import sys
 import time
@@ -14,7 +15,8 @@ from typing import NamedTuple
 from harness import CheckFailed, Redis, Sandbox, get, inherited_variables, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
-NODE_COUNT = 5
+#: The round trips to the nodes of the main deployment, which also has a counter server.
+MAIN_DEPLOYMENT = (0.0, 0.0, 0.0)
 START_TIMEOUT = 30.0
 # Seconds for which a release may still be on its way to the nodes outside its quorum. Must be well
 # below the workers' TTL of 10 s, or a leftover key would expire unnoticed.
@@ -31,7 +33,7 @@ class Servers(NamedTuple):
     proxy: str
     node_ports: list[int]
     proxy_pid: int
-    #: The lock nodes and the token counter.
+    #: The lock nodes and the counter server.
     redis_pids: list[int]
 
     def lock_keys(self) -> list[str]:
@@ -87,20 +89,19 @@ def start_relay(port: int, round_trip: float) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def start_servers(binary: str, *options: str, distances: tuple[float, ...] = ()) -> Iterator[Servers]:
-    """Runs the lock nodes, the token counter and the given proxy binary on free loopback ports.
+def start_servers(binary: str, *options: str, distances: tuple[float, ...] = MAIN_DEPLOYMENT) -> Iterator[Servers]:
+    """Runs the lock nodes, the counter server and the given proxy binary on free loopback ports.
 
-    `distances` has a round trip in milliseconds for each node. With it, the nodes issue the tokens.
-    A node at 0 has no relay.
+    `distances` has a round trip in milliseconds for each node. A node at 0 has no relay. The counter
+    server is as far away as the median node. A single node issues the tokens itself.
     """
+    counter = [statistics.median(distances)] if len(distances) > 1 else []
     with contextlib.ExitStack() as stack:
-        ports_by_pid = dict(stack.enter_context(start_redis()) for _ in range(len(distances) or NODE_COUNT + 1))
-        nodes = list(ports_by_pid.values())
-        if distances:
-            placed = zip(nodes, distances, strict=True)
-            nodes = [stack.enter_context(start_relay(port, ms / 1000)) if ms else port for port, ms in placed]
-        else:
-            options += ("--fencing-url", f"redis://127.0.0.1:{nodes.pop(0)}")
+        ports_by_pid = dict(stack.enter_context(start_redis()) for _ in (*distances, *counter))
+        placed = zip(ports_by_pid.values(), (*distances, *counter), strict=True)
+        nodes = [stack.enter_context(start_relay(port, ms / 1000)) if ms else port for port, ms in placed]
+        if counter:
+            options += ("--fencing-url", f"redis://127.0.0.1:{nodes.pop()}")
         pid, url = stack.enter_context(start_proxy(binary, nodes, "--nodes-bootstrap", "now", *options))
         yield Servers(url, nodes, pid, list(ports_by_pid))
 

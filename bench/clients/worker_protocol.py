@@ -3,6 +3,7 @@
 import select
 import subprocess
 
+from cpu import CpuTime, own_cpu_seconds
 from servers import BenchmarkError, Servers
 
 # Seconds that a worker may need beyond its window, including its startup.
@@ -29,13 +30,17 @@ class Worker:
         self.grants = 0
         #: The longest acquire of the last window in seconds, or 0 if the worker does not report it.
         self.longest_wait = 0.0
+        #: The CPU time per cycle of the last window.
+        self.cpu = CpuTime(0, 0, 0)
         self._side = side
         self._process = process
         self._servers = servers
 
     def run_window(self, callers: int, names: int, seconds: float) -> float:
         """Runs and checks one window. Returns its cycles per second."""
+        cpu_before = self._read_cpu_seconds()
         result = call_worker(self._side, self._process, f"{callers} {names} {round(seconds * 1000)}", seconds)
+        cpu_used = [new - old for old, new in zip(cpu_before, self._read_cpu_seconds(), strict=True)]
         cycles, elapsed, *waits = map(int, result.split())
         if not cycles:
             raise BenchmarkError(f"{self._side} granted no lock in {seconds} s")
@@ -44,4 +49,9 @@ class Worker:
 
         self.grants += cycles
         self.longest_wait = max(waits, default=0) / 1e9
+        self.cpu = CpuTime(*(used / cycles * 1e6 for used in cpu_used))
         return cycles / elapsed * 1e9
+
+    def _read_cpu_seconds(self) -> list[float]:
+        groups = ([self._process.pid], [self._servers.proxy_pid], self._servers.redis_pids)
+        return [sum(map(own_cpu_seconds, pids)) for pids in groups]

@@ -20,7 +20,10 @@ def build_worker(language: str, side: str) -> list[str]:
     if language == "java":
         # Each side has its own main class, so that `check` can compile ours without Redisson.
         return [*_build_java(), f"{side.capitalize()}Worker"]
-    return [*{"python": _build_python, "node": _build_node, "go": _build_go}[language](), side]
+    if language in ("python", "asyncio"):
+        script = SOURCES / "python" / ("worker.py" if language == "python" else "asyncio_worker.py")
+        return ["env", f"PYTHONPATH={ROOT}/clients/python", install_python(), str(script), side]
+    return [*{"node": _build_node, "go": _build_go}[language](), side]
 
 
 def build_go_program(package: Path, name: str) -> list[str]:
@@ -51,11 +54,6 @@ def install_python() -> str:
         _run(venv / "bin/pip", "install", "--quiet", "--disable-pip-version-check", "-r", requirements)
         shutil.copy(requirements, installed)
     return f"{venv}/bin/python"
-
-
-@functools.cache
-def _build_python() -> list[str]:
-    return ["env", f"PYTHONPATH={ROOT}/clients/python", install_python(), f"{SOURCES}/python/worker.py"]
 
 
 @functools.cache

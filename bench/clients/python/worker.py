@@ -4,15 +4,14 @@ import functools
 import importlib
 import os
 import sys
-import threading
 import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import redlockd
+from windows import CONTENDED_WORK, TTL, CheckedLock, serve_windows
 
-TTL = 10
 # Seconds for which the waiting sides wait for a held lock. No window is longer.
 WAIT = 3600
 
@@ -92,40 +91,22 @@ def connect(side: str, proxy: str, ports: list[str]) -> Cycle:
     return connect_redlockd(proxy, WAIT if side == "redlockd-wait" else 0)
 
 
-class CheckedLock:
-    """A lock name with the state that detects overlapping holders and non-increasing tokens."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.is_contended = False
-        #: The longest acquire of the current window, in nanoseconds.
-        self.longest_wait = 0
-        self._held = threading.Lock()
-        self._last_token = 0
-
-    def work(self, requested_at: int, token: int | None) -> None:
-        """Checks one grant, and records how long its caller waited."""
-        if not self._held.acquire(blocking=False):
-            raise RuntimeError(f"{self.name} has two holders")
-        self.longest_wait = max(self.longest_wait, time.monotonic_ns() - requested_at)
-        if token is not None:
-            if token <= self._last_token:
-                raise RuntimeError(f"{self.name}: token {token} follows {self._last_token}")
-            self._last_token = token
-        if self.is_contended:
-            time.sleep(0.002)
-        self._held.release()
-
-
 def run_caller(cycle: Cycle, lock: CheckedLock, deadline: int) -> int:
     """Repeats the cycle until the deadline, and returns the number of grants."""
+
+    def work(requested_at: int, token: int | None) -> None:
+        lock.enter(requested_at, token)
+        if lock.is_contended:
+            time.sleep(CONTENDED_WORK)
+        lock.leave()
+
     grants = 0
     try:
         while (now := time.monotonic_ns()) < deadline:
-            if cycle(lock.name, functools.partial(lock.work, now)):
+            if cycle(lock.name, functools.partial(work, now)):
                 grants += 1
-            elif not lock.is_contended:
-                raise RuntimeError(f"the free lock {lock.name} was refused")
+            else:
+                lock.check_refusal()
     except Exception:
         traceback.print_exc()
         os._exit(1)
@@ -136,21 +117,12 @@ def main() -> None:
     """Runs one window for each line of standard input."""
     side, proxy, *ports = sys.argv[1:]
     cycle = connect(side, proxy, ports)
-    locks: list[CheckedLock] = []
-    for line in sys.stdin:
-        callers, names, milliseconds = map(int, line.split())
-        locks += [CheckedLock(f"bench/{index}") for index in range(len(locks), names)]
-        for lock in locks:
-            lock.is_contended = names < callers
-            lock.longest_wait = 0
 
-        started = time.monotonic_ns()
-        deadline = started + milliseconds * 1_000_000
-        with ThreadPoolExecutor(callers) as pool:
-            runs = [pool.submit(run_caller, cycle, locks[index % names], deadline) for index in range(callers)]
+    def run_window(locks: list[CheckedLock], deadline: int) -> int:
+        with ThreadPoolExecutor(len(locks)) as pool:
+            return sum(pool.map(lambda lock: run_caller(cycle, lock, deadline), locks))
 
-        longest_wait = max(lock.longest_wait for lock in locks)
-        print(sum(run.result() for run in runs), time.monotonic_ns() - started, longest_wait, flush=True)
+    serve_windows(run_window)
 
 
 if __name__ == "__main__":
