@@ -24,6 +24,10 @@ bench-clients: dist-build
 	REDLOCKD=$(abspath $(MEASURED))/redlockd RUST_HOLDER="$(abspath $(BENCH)) holder" \
 	  bench/clients/run --json target/bench/clients.json $(ARGS)
 
+## bench-production: Measure the main deployment with TLS, an audit log and appendfsync always
+bench-production: bench-build
+	REDLOCKD=$(abspath $(MEASURED))/redlockd bench/clients/production.py $(ARGS)
+
 ## bench-chart: Redraw docs/performance.svg from the results of bench and bench-clients
 bench-chart:
 	$(PYTHON) tools/performance_chart.py target/bench/results.json target/bench/clients.json > target/bench/performance.svg
@@ -53,4 +57,4 @@ micro micro-renew:
 	$(BUILT)/redlockd-micro $(if $(filter micro,$@),check,renew)
 
 .PHONY: bench-build bench bench-long bench-clients bench-chart compare stream contended micro
-.PHONY: micro-renew
+.PHONY: bench-production micro-renew

@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 
 WIDTH, LABEL_WIDTH, TOP, ROW_HEIGHT = 760, 350, 62, 26
 #: The ratios on the logarithmic axis.
-TICKS = (0.25, 0.5, 1, 2, 4, 8, 16)
+TICKS = (0.125, 0.25, 0.5, 1, 2, 4, 8, 16)
 #: The label of each target that is compared with rslock.
 TARGETS = {"stream": "Session", "tonic": "Unary calls from tonic"}
-#: The name of the throughput row that compares a client with itself.
-SELF_COMPARISON = "relay"
+#: The rows of bench/clients/run that use the main deployment on loopback.
+CLIENT_ROWS = ("python-1", "python-16", "asyncio", "node", "go", "java", "node-redlock")
 
 
 class Bar(NamedTuple):
@@ -39,18 +39,16 @@ def suite_bars(results: dict[str, Any]) -> list[Bar]:
 
 def client_bars(rows: list[dict[str, Any]]) -> list[Bar]:
     """Returns the loopback comparisons of the client libraries with their languages' Redlock libraries."""
-    compared = (row for row in rows if row["unit"] == "cycles/s" and row["name"] != SELF_COMPARISON)
-    on_loopback = (row for row in compared if "distances" not in row["title"])
-    return [
-        Bar(row["title"].replace(" over ", " vs. ").replace("caller", "client"), row["ratio"]) for row in on_loopback
-    ]
+    # `--callers` appends `@` and the number of callers to a name.
+    shown = (row for row in rows if row["name"].partition("@")[0] in CLIENT_ROWS)
+    return [Bar(row["title"].replace(" over ", " vs. ").replace("caller", "client"), row["ratio"]) for row in shown]
 
 
-def describe_counters(results: dict[str, Any]) -> str:
-    """Returns which fencing counter each kind of comparison used."""
-    if "--quorum-counter" in results["run"]["command"]:
-        return "The comparisons with rslock use the quorum counter, and the others a counter server."
-    return "All comparisons use a counter server."
+def require_main_deployment(results: dict[str, Any]) -> None:
+    """Raises `ValueError` unless the comparisons with rslock used the servers that the chart names."""
+    node_counts = {row["setup"]["nodes"] for row in results["rows"] if row["target"] in TARGETS}
+    if node_counts != {3} or "--quorum-counter" in results["run"]["command"]:
+        raise ValueError("they are not for three nodes and a counter server")
 
 
 def x_position(ratio: float) -> float:
@@ -59,10 +57,11 @@ def x_position(ratio: float) -> float:
     return round(LABEL_WIDTH + (WIDTH - LABEL_WIDTH - 20) * min(max(share, 0.0), 1.0), 1)
 
 
-def draw(bars: list[Bar], subtitle: str) -> str:
+def draw(bars: list[Bar]) -> str:
     """Returns an SVG document in which each bar extends from 1 to its ratio."""
     bottom = TOP + ROW_HEIGHT * len(bars)
-    title = "Throughput of redlockd divided by that of other systems, on five loopback nodes"
+    title = "Throughput of redlockd divided by that of other systems"
+    subtitle = "Three nodes and a counter server, on loopback"
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {bottom + 30}" role="img" '
         'font-family="sans-serif" font-size="13">',
@@ -91,7 +90,8 @@ def main() -> None:
         sys.exit(__doc__)
     try:
         suite, clients = (json.loads(Path(name).read_text(encoding="utf-8")) for name in sys.argv[1:])
-        print(draw(suite_bars(suite) + client_bars(clients), describe_counters(suite)))
+        require_main_deployment(suite)
+        print(draw(suite_bars(suite) + client_bars(clients)))
     except (OSError, ValueError, KeyError) as error:
         sys.exit(f"error: cannot read the results ({error!r}); run `make bench bench-clients` without ARGS")
 

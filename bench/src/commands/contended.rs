@@ -36,7 +36,7 @@ const COLUMNS: [&str; 5] =
 
 /// Compare the order of grants and the longest wait with etcd's, for one lock at several proxies
 ///
-/// The command starts five nodes and three proxies on loopback. Every client waits for the same
+/// The command starts three nodes and three proxies on loopback. Every client waits for the same
 /// lock, holds it for 250 ms and waits again. For other contended workloads, use
 /// `load --names one --wait 1m`.
 ///

@@ -125,8 +125,10 @@ pub struct ClusterSize {
 }
 
 impl ClusterSize {
-    /// The size for which the goals of `suite` and the layouts of `contended` are defined.
-    pub const REFERENCE: Self = Self { nodes: 5, proxies: 1 };
+    /// The size of the main deployment.
+    pub const MAIN: Self = Self { nodes: DEFAULT_NODE_COUNT, proxies: 1 };
+    /// The size for which the quorum counter's goals and the reference CPU time are defined.
+    pub const FIVE_NODES: Self = Self { nodes: 5, proxies: 1 };
 }
 
 /// The number of nodes that were checked for leftover keys, and of the keys found.

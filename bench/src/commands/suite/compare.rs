@@ -24,7 +24,7 @@ const TARGETS: [BenchTarget; 7] = [
 /// Compares the targets at each configured client count and records the related goals.
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let args = suite.args;
-    let servers = &BenchServers::start(&args.servers, ClusterSize::REFERENCE)?;
+    let servers = &BenchServers::start(&args.servers, ClusterSize::MAIN)?;
     servers.wait_until_ready().await?;
     memory::measure_idle(suite, servers).await;
 

@@ -9,16 +9,16 @@ use crate::driver::aggregate::throughput_ratio;
 use crate::servers::BenchServers;
 use crate::targets::BenchTarget;
 
-/// The round trip to each node in microseconds, and the goals for one client and for many.
+/// The round trip to each node in microseconds, and the goals for one client and for many. The
+/// counter server has the first one.
 const DEPLOYMENTS: [([u64; 3], [GoalId; 2]); 2] = [
     ([1_000, 1_000, 1_000], [GoalId::EqualDistances1, GoalId::EqualDistances64]),
-    ([300, 1_000, 2_000], [GoalId::UnequalDistances1, GoalId::UnequalDistances64]),
+    ([1_000, 300, 2_000], [GoalId::UnequalDistances1, GoalId::UnequalDistances64]),
 ];
 
-/// Measures a session, which the Rust client uses, with the quorum counter.
+/// Measures a session, which the Rust client uses.
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
-    let mut args = suite.args.servers.clone();
-    args.quorum_counter = true;
+    let args = suite.args.servers.clone();
     for (round_trips, goals) in DEPLOYMENTS {
         let servers = BenchServers::start_distant(&args, &round_trips.map(Duration::from_micros))?;
         servers.wait_until_ready().await?;

@@ -24,7 +24,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let args = with_long_ttl(&suite.args.servers);
     let mut clusters = Vec::new();
     for held in [BASELINE_HELD_LOCKS, suite.args.held] {
-        let servers = BenchServers::start(&args, ClusterSize::REFERENCE)?;
+        let servers = BenchServers::start(&args, ClusterSize::MAIN)?;
         servers.wait_until_ready().await?;
         suite.bench.log(&format!("acquiring {held} locks"));
         hold(&servers, held).await?;

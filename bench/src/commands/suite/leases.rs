@@ -27,7 +27,7 @@ const MIN_LEASES_FOR_GOAL: u64 = 50_000;
 /// acquires and holds the locks, and attributes the memory growth to the leases. Finally doubles
 /// the number of leases and closes all sessions.
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
-    let servers = BenchServers::start(&with_long_ttl(&suite.args.servers), ClusterSize::REFERENCE)?;
+    let servers = BenchServers::start(&with_long_ttl(&suite.args.servers), ClusterSize::MAIN)?;
     servers.wait_until_ready().await?;
 
     let count = suite.args.session_leases;

@@ -48,7 +48,7 @@ const WARM_UP_DIVISOR: u32 = 4;
 enum SuiteBenchmark {
     /// Compare the throughput and latency of redlockd, rslock and etcd
     Compare,
-    /// Compare redlockd with rslock using the quorum counter, and count the Redis work per cycle
+    /// Compare redlockd with rslock on five nodes with the quorum counter, and count the Redis work
     Quorum,
     /// Compare redlockd with rslock on three nodes that are 0.3 to 2 ms away
     Deployment,
@@ -69,9 +69,9 @@ enum SuiteBenchmark {
 
 /// Run the benchmark suite and compare the results with the project's performance goals
 ///
-/// The command starts temporary servers on loopback, with five nodes unless a goal names another
-/// number. The exit code is 1 after a safety violation, or if a request fails. A missed performance
-/// goal is reported but does not affect the exit code.
+/// The command starts temporary servers on loopback, by default three nodes and a counter server.
+/// The exit code is 1 after a safety violation, or if a request fails. A missed performance goal is
+/// reported but does not affect the exit code.
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
     /// Run the long benchmarks (held, leases, sessions, waiters, nodes, proxies) instead of the

@@ -45,7 +45,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     }
 
     // Run rslock as a reference for the current speed of the machine.
-    let reference_nodes = usize::from(ClusterSize::REFERENCE.nodes);
+    let reference_nodes = usize::from(ClusterSize::FIVE_NODES.nodes);
     for servers in clusters.iter().filter(|servers| servers.node_count() == reference_nodes) {
         runs.push(suite.bench.prepare_target(BenchTarget::Rslock, servers, CLIENTS).await?);
     }

@@ -20,8 +20,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let args = with_long_ttl(&suite.args.servers);
     let mut clusters = Vec::new();
     for (proxies, waiters) in [(1, 0), (PROXIES, 0), (PROXIES, 1)] {
-        let servers =
-            BenchServers::start(&args, ClusterSize { proxies, ..ClusterSize::REFERENCE })?;
+        let servers = BenchServers::start(&args, ClusterSize { proxies, ..ClusterSize::MAIN })?;
         servers.wait_until_ready().await?;
         clusters.push((servers, waiters));
     }

@@ -15,7 +15,7 @@ use crate::targets::BenchTarget;
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let mut args = suite.args.servers.clone();
     args.quorum_counter = true;
-    let servers = BenchServers::start(&args, ClusterSize::REFERENCE)?;
+    let servers = BenchServers::start(&args, ClusterSize::FIVE_NODES)?;
     servers.wait_until_ready().await?;
 
     let usual_names = suite.bench.settings.names;

@@ -30,7 +30,7 @@ const CONNECT_CONCURRENCY: usize = 64;
 /// Opens the sessions, acquires one lock in each and measures the proxy's memory. Then measures
 /// another client's slowdown while the sessions close.
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
-    let servers = BenchServers::start(&with_long_ttl(&suite.args.servers), ClusterSize::REFERENCE)?;
+    let servers = BenchServers::start(&with_long_ttl(&suite.args.servers), ClusterSize::MAIN)?;
     servers.wait_until_ready().await?;
     tokio::time::sleep(SETTLE_TIME).await;
 
