@@ -1,4 +1,4 @@
-"""The background thread, which runs renewals, cleanup and the calls of the asyncio client.
+"""The background thread, which runs renewals, cleanup, batches and the calls of the asyncio client.
 
 The thread does not use asyncio. Under gevent it is a greenlet, and an asyncio loop in it would be
 visible to the whole program, which makes Django refuse database queries.
@@ -19,7 +19,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from . import clock
-from .coroutines import Wait
+from .coroutines import POLL_INTERVAL, Wait
 from .errors import CLOSED, Unavailable
 from .interrupts import reraise_interrupt
 from .threads import create_thread
@@ -78,10 +78,13 @@ class Scheduler:
         self._inbox: deque[tuple[Callable[[Task[Any]], None], Task[Any]]] = deque()
         self._suspended: dict[int, Task[Any]] = {}
         self._timers: list[tuple[float, int]] = []
+        self._due_timers: deque[int] = deque()
         self._timer_numbers = itertools.count(1)
         #: The socket that wakes the thread, under the key 0. Only the thread itself adds it.
         self._wakers: dict[int, socket.socket] = {}
         self._thread_id: int | None = None
+        #: Whether the thread will look at its inbox again before it sleeps or exits.
+        self._is_awake = False
         self._selector: selectors.BaseSelector
 
     @property
@@ -89,16 +92,42 @@ class Scheduler:
         """Whether the caller runs on the background thread."""
         return self._thread_id == threading.get_ident()
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether further tasks are about to run."""
+        return bool(self._inbox or self._due_timers)
+
     def spawn[T](self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Starts a coroutine. Its future fails with `Unavailable` if there can be no thread."""
         task = Task(work)
+        self._start_task(task)
+        return task
+
+    def run[T](self, work: Coroutine[Any, Any, T], is_closed: Callable[[], bool]) -> T:
+        """Works like `run_blocking`, but runs the coroutine on the background thread."""
+        # An interrupt can leave the mutex inside a `Future` or an `Event` locked.
+        task, running = Task(work), threading.Lock()
+        try:
+            running.acquire()
+            task.call_when_done(running.release)
+            self._start_task(task)
+            while not running.acquire(timeout=POLL_INTERVAL):
+                if is_closed() or self._pid != os.getpid():
+                    raise Unavailable(CLOSED)
+        except BaseException:
+            self.cancel(task)
+            raise
+        return task.future.result()
+
+    def _start_task(self, task: Task[Any]) -> None:
         self._inbox.append((self._resume, task))
+        if self._is_awake and self._pid == os.getpid():
+            return  # A wake-up is a system call, at which this thread would lose the GIL.
         try:
             self.wake()
         except Unavailable as error:
-            work.close()
+            task.work.close()
             task.finish(error=error)
-        return task
 
     def cancel(self, task: Task[Any]) -> None:
         """Closes the coroutine of an unfinished task. Its future fails with `Unavailable`."""
@@ -151,6 +180,7 @@ class Scheduler:
         while self._pid == os.getpid():
             if self._run_once():
                 continue
+            self._is_awake = False
             with self._lock:
                 if not self._inbox:
                     self._thread_id = None
@@ -176,7 +206,10 @@ class Scheduler:
             self._timers = sorted(timer for timer in self._timers if timer[1] in self._suspended)
         if self._timers:
             deadline = min(deadline, self._timers[0][0])
+        # Another thread adds its task before it reads this flag, so one side sees the other.
+        self._is_awake = bool(self._inbox)
         events = self._select(0.0 if self._inbox else max(deadline - clock.now(), 0.0))
+        self._is_awake = True
         if self._pid != os.getpid():
             return True
         # Sockets come first, so that a response that arrived during a stall is not a timeout.
@@ -184,11 +217,11 @@ class Scheduler:
         for timer, ready in events:
             if timer in self._suspended:
                 self._resume(self._suspended[timer], [ready])
-        due = []
         while self._timers and self._timers[0][0] <= now:
-            due.append(heapq.heappop(self._timers)[1])
-        for timer in due:
-            if timer in self._suspended:
+            if (timer := heapq.heappop(self._timers)[1]) in self._suspended:
+                self._due_timers.append(timer)
+        while self._due_timers:
+            if (timer := self._due_timers.popleft()) in self._suspended:
                 self._resume(self._suspended[timer])
         return True
 

@@ -8,7 +8,8 @@ from .messages import FIELD_ERRORS, RENEW_BATCH, Renewal, format_duration, parse
 from .proxy import Proxy
 from .state import LeaseState
 
-MAX_BATCH_RENEWALS = 256
+#: The limits of one RenewBatch or CallBatch request.
+MAX_BATCH_LENGTH = 256
 MAX_BATCH_BYTES = 60_000
 
 _ENVELOPE_BYTES = len('{"renewals":[]}')
@@ -21,7 +22,7 @@ def split_batches(states: list[LeaseState]) -> Iterator[list[LeaseState]]:
     size = _ENVELOPE_BYTES
     for state in states:
         entry_size = _ENTRY_BYTES + len(json.dumps(state.lock_id)) + len(format_duration(state.ttl))
-        if batch and (len(batch) == MAX_BATCH_RENEWALS or size + entry_size > MAX_BATCH_BYTES):
+        if batch and (len(batch) == MAX_BATCH_LENGTH or size + entry_size > MAX_BATCH_BYTES):
             yield batch
             batch, size = [], _ENVELOPE_BYTES
         batch.append(state)

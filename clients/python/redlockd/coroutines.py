@@ -15,9 +15,9 @@ from typing import Any
 from . import clock
 from .errors import CLOSED, Unavailable
 
-# Longest blocking system call in seconds. Bounds how late a caller notices `close()` or the host
-# resuming from a suspend.
-_POLL_INTERVAL = 0.2
+#: Longest blocking system call in seconds. Bounds how late a caller notices `close()` or the host
+#: resuming from a suspend.
+POLL_INTERVAL = 0.2
 
 
 class Wait:
@@ -68,7 +68,7 @@ def run_blocking[T](work: Coroutine[Any, Any, T], is_closed: Callable[[], bool] 
 def _block(wait: Wait, is_closed: Callable[[], bool]) -> Sequence[socket.socket]:
     while not is_closed():
         left = wait.deadline - clock.now()
-        ready = _select(wait, _POLL_INTERVAL if left > _POLL_INTERVAL else max(left, 0.0))
+        ready = _select(wait, POLL_INTERVAL if left > POLL_INTERVAL else max(left, 0.0))
         if ready or clock.now() >= wait.deadline:
             return ready
     raise Unavailable(CLOSED)

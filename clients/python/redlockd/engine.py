@@ -1,7 +1,10 @@
 """Renews the leases that one client holds in one process, and ends them at close and exit."""
 
 import atexit
+import inspect
+import itertools
 import os
+import select
 import sys
 import threading
 import weakref
@@ -36,6 +39,10 @@ _ABANDON_TIMEOUT, _RELEASE_TIMEOUT = 2.0, 5.0
 # The exit hook must still end that period before Docker sends SIGKILL, 10 s after SIGTERM.
 _WORK_TIMEOUT = 7.0
 
+# Blocking calls move to the background thread while this many of the latest ones are running. With
+# fewer, the thread switches cost more than batches save. Older calls are mostly idle waiters.
+_MIN_RUNNING_CALLS, _RECENT_CALLS = 12, 16
+
 
 class Engine:
     """Keeps every lease until its holder releases it or has received the loss signal.
@@ -68,6 +75,9 @@ class Engine:
         self._renewals = Renewals(self.manager, self.leases, on_renewal_error, self.release_in_background)
         #: The background calls that closing cancels.
         self._requests: set[Task[Any]] = set()
+        #: A ring with the numbers of the latest blocking calls. A call that has ended has 0.
+        self._recent_calls = [0] * _RECENT_CALLS
+        self._call_numbers = itertools.count(1)
         self._lifecycle_lock = threading.RLock()
         self._is_started = False
         self._work_deadline = 0.0
@@ -92,9 +102,27 @@ class Engine:
 
     # Running calls
 
-    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs a call on this thread. Raises `Unavailable` if the client is closed meanwhile."""
-        return run_blocking(work, self.is_closed)
+    def run[T](self, work: Coroutine[Any, Any, T], must_finish: bool = False) -> T:
+        """Runs a call and blocks until it ends. Without `must_finish`, closing the client ends it.
+
+        The call runs on this thread, unless it can share batches with those of other threads.
+        """
+        is_closed = bool if must_finish else self.is_closed
+        number = next(self._call_numbers)
+        slot = number % _RECENT_CALLS
+        try:
+            self._recent_calls[slot] = number
+            if _RECENT_CALLS - self._recent_calls.count(0) >= _MIN_RUNNING_CALLS and self._can_wait_for_background():
+                return self.scheduler.run(work, is_closed)
+            return run_blocking(work, is_closed)
+        finally:
+            if self._recent_calls[slot] == number:
+                self._recent_calls[slot] = 0
+
+    def _can_wait_for_background(self) -> bool:
+        # gevent may have patched `select` but not `threading`, whose locks then block every greenlet.
+        # After the exit hook has closed the engine, the interpreter stops the background thread.
+        return inspect.isbuiltin(select.select) and not self.is_closed() and not self.scheduler.is_current_thread
 
     def submit[T](self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Starts a call on the background thread. Closing the client cancels it."""
@@ -163,7 +191,9 @@ class Engine:
         manager = self.manager
         first, deadline = manager.proxies[state.proxy], min(clock.now() + manager.retry_timeout, state.stored_until)
         try:
-            was_held = await manager.release(state.lock_id, first, state.end, state.min_hold_until, deadline)
+            was_held = await manager.release(
+                state.name, state.lock_id, first, state.end, state.min_hold_until, deadline
+            )
         except Unavailable as error:
             if deadline < state.stored_until:
                 self.release_in_background(state)
@@ -184,7 +214,9 @@ class Engine:
         self._end(state)
         if state in self.manager.releases and self.pid == os.getpid():
             first = self.manager.proxies[state.proxy]
-            self.manager.release_in_background(state, state.lock_id, first, state.stored_until, state.min_hold_until)
+            self.manager.release_in_background(
+                state, state.name, state.lock_id, first, state.stored_until, state.min_hold_until
+            )
 
     def end_abandoned(self) -> None:
         """Ends the leases in `abandoned`."""

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from . import clock
 from .background import Scheduler
+from .call_batch import CallBatcher
 from .coroutines import Wait
 from .errors import Error, Invalid, Lost, Unavailable, sanitize
 from .failover import Failover
@@ -53,6 +54,7 @@ class LeaseManager:
     def __init__(self, proxies: list[Proxy], scheduler: Scheduler) -> None:
         self.proxies = proxies
         self.scheduler = scheduler
+        self.batcher = CallBatcher(scheduler)
         self.retry_timeout = RETRY_TIMEOUT
         #: Whether the client is closing, in which case cleanup requests are sent without delay.
         self.is_closing = False
@@ -136,6 +138,7 @@ class LeaseManager:
 
     async def release(
         self,
+        name: str,
         lock_id: str,
         first: Proxy,
         expiry: float,
@@ -155,8 +158,11 @@ class LeaseManager:
             message, now = {"lockId": lock_id}, clock.now()
             if (keep_for := hold_until - now) > 0:
                 message["keepFor"] = format_duration(keep_for)
+            timeout, reply = call_timeout(max(expiry, until), now), None
             try:
-                _, response = await proxy.call(RELEASE, message, call_timeout(max(expiry, until), now))
+                if self.batcher.can_batch(proxy):
+                    reply = await self.batcher.call(proxy, RELEASE, name, message, timeout)
+                _, response = reply or await proxy.call(RELEASE, message, timeout)
             except Unavailable as error:
                 may_have_released |= error._is_in_doubt
                 raise
@@ -170,6 +176,7 @@ class LeaseManager:
     def release_in_background(
         self,
         key: object,
+        name: str,
         lock_id: str,
         first: Proxy,
         expiry: float,
@@ -180,19 +187,19 @@ class LeaseManager:
 
         async def finish() -> None:
             try:
-                await self.release(lock_id, first, expiry, hold_until, fallback=fallback)
+                await self.release(name, lock_id, first, expiry, hold_until, fallback=fallback)
             finally:
                 self.releases.discard(key)
 
         self.releases.add(key)
         self.scheduler.spawn(finish())
 
-    def release_unwanted(self, proxy: Proxy, response: Message) -> None:
+    def release_unwanted(self, proxy: Proxy, name: str, response: Message) -> None:
         """Releases, in the background, the lease in a response that no caller will receive."""
         granted = response.get("granted")
         lock_id = granted.get("lockId") if isinstance(granted, dict) else None
         if isinstance(lock_id, str):
-            self.release_in_background(object(), lock_id, proxy, clock.now() + RETRY_TIMEOUT, 0.0)
+            self.release_in_background(object(), name, lock_id, proxy, clock.now() + RETRY_TIMEOUT, 0.0)
 
     async def leader(self, name: str) -> str | None:
         """Returns the owner label of the lock's holder, or `None` if the lock is free."""

@@ -14,6 +14,7 @@ ACQUIRE, RENEW, RELEASE, CHECK, GET = (
     f"{SERVICE}/{method}" for method in ("Acquire", "Renew", "Release", "Check", "Get")
 )
 RENEW_BATCH = "redlock.v1.BatchService/RenewBatch"
+CALL_BATCH = "redlock.v1.CallBatchService/CallBatch"
 REVOKE = "redlock.v1.OperatorService/Revoke"
 
 #: The value of `AcquireRequest.token` that accepts a lock without a fencing token.
@@ -78,8 +79,8 @@ def decode(response: Response) -> Message:
 def parse_error(message: Message, request: Message, token: str | None) -> Error:
     """Converts a Connect error to an exception that contains none of the request's secrets."""
     code, text = message["code"], str(message.get("message", ""))
-    lock_ids = [each.get("lockId") for each in request.get("renewals", [request])]
-    for secret in filter(None, (token, *lock_ids, request.get("requestId"))):
+    entries = request.get("renewals") or request.get("calls") or [request]
+    for secret in filter(None, (token, *(each.get(key) for each in entries for key in ("lockId", "requestId")))):
         text = text.replace(secret, "***")
     text = sanitize(text) or sanitize(code)
     has_precondition = "downgrade" in request or "ifLease" in request
@@ -92,14 +93,27 @@ def parse_error(message: Message, request: Message, token: str | None) -> Error:
     return Unavailable(text.replace(BEST_EFFORT_TOKEN, "best_effort_token=True"), _retry_after(message))
 
 
-def parse_batch_failure(failed: Message, renewal: Message, token: str | None) -> Error:
+def parse_batch_failure(failed: Message, request: Message, token: str | None) -> Error:
     """Converts a `failed` entry of a batch to the exception that a single call would raise."""
     code = int(failed.get("code", 0))
     message = {"code": _CODE_NAMES.get(code, f"gRPC status {code}"), "message": failed.get("message", "")}
-    error = parse_error(message, renewal, token)
+    error = parse_error(message, request, token)
+    if isinstance(error, Invalid) and failed.get("field"):
+        error._field = str(failed["field"])
     if isinstance(error, Unavailable) and "retryAfter" in failed:
         return Unavailable(error.detail, parse_duration(failed["retryAfter"]))
     return error
+
+
+def parse_mixed_prefixes(message: Message) -> list[str]:
+    """Returns the routing prefixes in the error for a batch that spans node groups, or else none."""
+    for detail in _details(message):
+        try:
+            if detail["debug"]["reason"] == "MIXED_GROUPS":
+                return list(filter(None, detail["debug"]["metadata"]["prefixes"].split("\n")))
+        except FIELD_ERRORS as error:
+            reraise_interrupt(error)
+    return []
 
 
 def _details(message: Message) -> list[Any]:

@@ -14,6 +14,7 @@ from .coroutines import Wait
 from .errors import Error
 from .failover import Failover
 from .manager import LeaseManager, call_timeout
+from .messages import RENEW_BATCH
 from .proxy import BatchRejected, Proxy
 from .renewal_queue import RenewalQueue
 from .state import LeaseState
@@ -73,7 +74,7 @@ class Renewals:
             return due
         proxies = self._manager.proxies
         first_choices = [Failover(proxies, proxy).next() for proxy in proxies]
-        groups: dict[Proxy, list[LeaseState]] = {proxy: [] for proxy in proxies if proxy.accepts_batches}
+        groups: dict[Proxy, list[LeaseState]] = {proxy: [] for proxy in proxies if proxy.accepts(RENEW_BATCH)}
         for state in self._queue.take_due(now):
             proxy = first_choices[state.proxy]
             if proxy in groups and not _is_ending(state, now):
@@ -98,7 +99,7 @@ class Renewals:
         if should_repeat:
             failover.record_failure(proxy, next(iter(repeated.values())))
             next_proxy = failover.next()
-            should_repeat = next_proxy is not proxy and next_proxy.accepts_batches
+            should_repeat = next_proxy is not proxy and next_proxy.accepts(RENEW_BATCH)
         for state, failure in unfinished.items():
             if should_repeat and state in repeated:
                 self._report_failure(state, repeated[state])

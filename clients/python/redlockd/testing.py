@@ -29,6 +29,7 @@ from .fake_limits import DEFAULT_MAX_HOLD, DEFAULT_MAX_TTL
 from .fake_table import Entry, LockTable
 from .messages import (
     ACQUIRE,
+    CALL_BATCH,
     CHECK,
     NOT_HELD,
     RELEASE,
@@ -205,6 +206,9 @@ class _FakeProxy(Proxy):
     def __init__(self, service: FakeService, scheduler: Scheduler) -> None:
         super().__init__(Address("fake"), Credentials(), scheduler)
         self._service = service
+
+    def accepts(self, batch_method: str) -> bool:
+        return batch_method != CALL_BATCH
 
     async def call(self, method: str, message: Message, *unused: Any, **also_unused: Any) -> tuple[float, Message]:
         if method == ACQUIRE:

@@ -6,7 +6,7 @@ from unittest.mock import patch
 from mock_proxy import Mock, lock_service
 
 import redlockd
-from redlockd import acquisition, manager, proxy
+from redlockd import acquisition, call_batch, manager, proxy
 
 #: A call timeout in seconds that outlasts a stall of the host. A timeout would add requests.
 LONG_CALL_TIMEOUT = 30
@@ -35,7 +35,7 @@ class MockTestCase(unittest.TestCase):
         self.set_call_timeout(LONG_CALL_TIMEOUT)
 
     def set_call_timeout(self, seconds):
-        for module in (acquisition, manager, proxy):
+        for module in (acquisition, call_batch, manager, proxy):
             self.enterContext(patch.object(module, "CALL_TIMEOUT", seconds))
 
     def start(self, handler=lock_service):

@@ -117,6 +117,8 @@ def lock_service(call, message):
         return 200, {"renewed": {"validity": f"{validity}s", "servedFor": "0.001s"}}
     if call == "RenewBatch":
         return 200, {"results": [lock_service("Renew", each)[1] for each in message["renewals"]]}
+    if call == "CallBatch":  # A handler then sees each call, however the client's threads are timed.
+        return 501, {"code": "unimplemented"}
     return 200, {"outcome": "RELEASE_OUTCOME_RELEASED"} if call == "Release" else {"status": "SERVING"}
 
 

@@ -21,6 +21,10 @@ class VirtualScheduler(Scheduler):
 
     now = 0.0
 
+    @property
+    def is_current_thread(self) -> bool:
+        return self.current is not None
+
     def wake(self) -> None:
         pass
 

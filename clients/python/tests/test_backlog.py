@@ -16,7 +16,7 @@ class Backlog(TimingTestCase):
         patch.object(proxy, "_call_limit", lambda: 2).start()
         super().setUp()
         for replies in (self.first, self.second):
-            replies["RenewBatch"] = 0, {"code": "unimplemented", "message": ""}
+            replies["RenewBatch"] = replies["CallBatch"] = 0, {"code": "unimplemented", "message": ""}
 
     def acquire_all(self) -> None:
         tasks = [self.start_acquire() for _ in range(self.CALLS)]

@@ -115,7 +115,9 @@ class Batches(ClusterTestCase):
         with patch.object(Proxy, "call", call), redlockd.Client(self.cluster.url) as client:
             ended, *leases = (client.lock(f"batch/{number}", ttl=SHORT_TTL).acquire() for number in range(300))
             engine, started = ended._engine, clock.now()
-            engine.run(engine.manager.release(ended._state.lock_id, engine.manager.proxies[0], started + 30, 0.0))
+            engine.run(
+                engine.manager.release(ended.name, ended._state.lock_id, engine.manager.proxies[0], started + 30, 0.0)
+            )
             until("a renewal of every lease", lambda: all(lease._state.renewed > started for lease in leases))
             until("batches", lambda: sum("renewed" in result for result in batched) >= len(leases))
             self.assertTrue(ended.lost.wait(20))

@@ -12,6 +12,7 @@ import threading
 import types
 import unittest
 import warnings
+from unittest.mock import patch
 
 from injection import TimeLimit, each_injection
 from mock_case import CONTENDED, UNAVAILABLE, MockTestCase, override
@@ -206,6 +207,22 @@ class Synchronous(InjectionTestCase):
             self.assert_nothing_is_held(self.locks, injection)
         # These are the call itself, and the `try` that is its first line.
         self.assertEqual(unstarted, ["release"] * 2)
+
+
+class AmongManyThreads(InjectionTestCase):
+    """Blocking calls that run on the background thread."""
+
+    def setUp(self):
+        super().setUp()
+        self.enterContext(patch("redlockd.engine._MIN_RUNNING_CALLS", 1))
+        self.locks = self.client(self.server)
+
+    def test_block(self):
+        def hold():
+            with self.locks.lock("a", ttl=300, wait=5) as lease:
+                self.assertTrue(lease.is_valid)
+
+        self.check(self.locks, hold)
 
 
 class Asyncio(InjectionTestCase):

@@ -15,6 +15,7 @@ from .. import aio, clock
 from ..coroutines import run_blocking
 from ..engine import Engine
 from ..errors import Error
+from ..task_results import result_of
 from . import library
 
 # Seconds for which a cancelled caller still waits for a release. That then continues on its own.
@@ -59,7 +60,7 @@ class Driver:
     async def proxy[T](self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
         """Runs a call of the proxy. Without `must_finish`, a cancellation or `close` ends it."""
         try:
-            return run_blocking(work) if must_finish else engine.run(work)
+            return engine.run(work, must_finish)
         except Error as error:
             raise library.translate(error) from error
 
@@ -112,13 +113,14 @@ class AsyncDriver(Driver):
 
     async def proxy[T](self, engine: Engine, work: Coroutine[Any, Any, T], must_finish: bool = True) -> T:
         """Runs a call of the proxy on the background thread."""
-        call = aio._result_of(engine.scheduler.spawn(work)) if must_finish else aio._call(engine, work)
+        scheduler = engine.scheduler
+        call = result_of(scheduler, scheduler.spawn(work)) if must_finish else aio._call(engine, work)
         return await _translate_errors(call)
 
     def start[T](self, engine: Engine, work: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Awaitable[T]]:
         """Starts a call of the proxy on the background thread."""
         task = engine.scheduler.spawn(work())
-        return lambda: _translate_errors(aio._result_of(task))
+        return lambda: _translate_errors(result_of(engine.scheduler, task))
 
     async def _resolve(self, result: Any) -> Any:
         return await result

@@ -189,7 +189,9 @@ class TimedLease:
     def _send_release(self) -> Awaitable[bool]:
         manager = self.engine.manager
         deadline = clock.now() + manager.retry_timeout
-        return manager.release(self._lock_id, self._proxy, math.inf, 0.0, deadline, self._delete_remaining_hold)
+        return manager.release(
+            self.name, self._lock_id, self._proxy, math.inf, 0.0, deadline, self._delete_remaining_hold
+        )
 
     async def has_remaining_hold(self) -> bool:
         """Returns whether a quarantine has ended the lease, while its long hold still excludes others."""
@@ -226,7 +228,7 @@ class TimedLease:
 
     def _release_in_background(self) -> None:
         self.engine.manager.release_in_background(
-            object(), self._lock_id, self._proxy, self._stored_until, 0.0, self._delete_remaining_hold
+            object(), self.name, self._lock_id, self._proxy, self._stored_until, 0.0, self._delete_remaining_hold
         )
 
     async def _renew(self, end: float) -> bool:
