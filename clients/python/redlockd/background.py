@@ -15,7 +15,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Future
 from typing import Any
 
 from . import clock
@@ -30,29 +29,38 @@ class Task[T]:
 
     def __init__(self, work: Coroutine[Any, Any, T]) -> None:
         self.work = work
-        self.future: Future[T] = Future()
         #: The wait on which the task is suspended, and the number of that wait's timer.
         self.wait: Wait | None = None
         self.timer = 0
-        #: Whether the coroutine has ended. Reading this takes no mutex, unlike `future.done`.
+        #: Whether the coroutine has ended.
         self.is_done = False
+        self._result: T
+        self._error: Exception | None = None
         self._callbacks: list[Callable[[], object]] = []
 
     def call_when_done(self, callback: Callable[[], object]) -> None:
-        """Calls `callback` on any thread, at least once, when the future has its result.
-
-        Unlike `Future.add_done_callback`, this does not swallow an interrupt.
-        """
+        """Calls `callback` on any thread, at least once, when the task has ended."""
         self._callbacks.append(callback)
         if self.is_done:
             callback()
 
+    def join(self, timeout: float | None = None) -> None:
+        """Blocks until the task has ended, or for at most `timeout` seconds."""
+        ended = threading.Event()
+        self.call_when_done(ended.set)
+        ended.wait(timeout)
+
+    def result(self) -> T:
+        """Returns the coroutine's result or raises its error. Blocks until the task has ended."""
+        if not self.is_done:
+            self.join()
+        if self._error is not None:
+            raise self._error
+        return self._result
+
     def finish(self, result: Any = None, error: Exception | None = None) -> None:
         """Records the outcome of the coroutine."""
-        if error is None:
-            self.future.set_result(result)
-        else:
-            self.future.set_exception(error)
+        self._result, self._error = result, error
         self.is_done = True
         while self._callbacks:
             self._callbacks.pop()()
@@ -98,14 +106,14 @@ class Scheduler:
         return bool(self._inbox or self._due_timers)
 
     def spawn[T](self, work: Coroutine[Any, Any, T]) -> Task[T]:
-        """Starts a coroutine. Its future fails with `Unavailable` if there can be no thread."""
+        """Starts a coroutine. Its task fails with `Unavailable` if there can be no thread."""
         task = Task(work)
         self._start_task(task)
         return task
 
     def run[T](self, work: Coroutine[Any, Any, T], is_closed: Callable[[], bool]) -> T:
         """Works like `run_blocking`, but runs the coroutine on the background thread."""
-        # An interrupt can leave the mutex inside a `Future` or an `Event` locked.
+        # An interrupt can leave the mutex inside an `Event` locked, so this does not use `join`.
         task, running = Task(work), threading.Lock()
         try:
             running.acquire()
@@ -117,7 +125,7 @@ class Scheduler:
         except BaseException:
             self.cancel(task)
             raise
-        return task.future.result()
+        return task.result()
 
     def _start_task(self, task: Task[Any]) -> None:
         self._inbox.append((self._resume, task))
@@ -130,7 +138,7 @@ class Scheduler:
             task.finish(error=error)
 
     def cancel(self, task: Task[Any]) -> None:
-        """Closes the coroutine of an unfinished task. Its future fails with `Unavailable`."""
+        """Closes the coroutine of an unfinished task, which then fails with `Unavailable`."""
         self._submit(self._cancel, task)
 
     def end_sleep(self, task: Task[Any]) -> None:

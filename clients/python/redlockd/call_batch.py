@@ -83,6 +83,8 @@ class CallBatcher:
         self._open: dict[_Lane, _Batch] = {}
         #: The routing prefixes that a proxy has reported, longest first.
         self._prefixes: list[str] = []
+        #: The number of acquires in batches that would otherwise wait at a proxy.
+        self.calls_with_wait = 0
 
     def can_batch(self, proxy: Proxy) -> bool:
         """Returns whether a call that starts now may find others with which to share a request."""
@@ -101,6 +103,7 @@ class CallBatcher:
         """Works like `Proxy.call` for the lock `name`. Returns `None` if the call must be sent singly."""
         call = _Call(method, message, self._scheduler.current)
         batch = self._join(_Lane(proxy, method, self._find_prefix(name)), call)
+        self.calls_with_wait += "wait" in message
         try:
             await self._wait(batch, timeout)
             if not batch.has_ended:
@@ -112,6 +115,8 @@ class CallBatcher:
             elif on_unknown_result is not None:
                 on_unknown_result(proxy, lambda: self._receive_late(batch, call))
             raise
+        finally:
+            self.calls_with_wait -= "wait" in message
 
         if isinstance(call.outcome, Error):
             if on_unknown_result is not None and _is_unknown(call.outcome):

@@ -2,14 +2,12 @@
 
 import atexit
 import inspect
-import itertools
 import os
 import select
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
-from concurrent import futures
 from typing import Any
 
 from . import clock
@@ -39,9 +37,9 @@ _ABANDON_TIMEOUT, _RELEASE_TIMEOUT = 2.0, 5.0
 # The exit hook must still end that period before Docker sends SIGKILL, 10 s after SIGTERM.
 _WORK_TIMEOUT = 7.0
 
-# Blocking calls move to the background thread while this many of the latest ones are running. With
-# fewer, the thread switches cost more than batches save. Older calls are mostly idle waiters.
-_MIN_RUNNING_CALLS, _RECENT_CALLS = 12, 16
+# Blocking calls move to the background thread while this many are active. With fewer, the thread
+# switches cost more than batches save.
+_MIN_ACTIVE_CALLS = 24
 
 
 class Engine:
@@ -75,9 +73,8 @@ class Engine:
         self._renewals = Renewals(self.manager, self.leases, on_renewal_error, self.release_in_background)
         #: The background calls that closing cancels.
         self._requests: set[Task[Any]] = set()
-        #: A ring with the numbers of the latest blocking calls. A call that has ended has 0.
-        self._recent_calls = [0] * _RECENT_CALLS
-        self._call_numbers = itertools.count(1)
+        #: One entry for each call of `run`.
+        self._blocking_calls: set[object] = set()
         self._lifecycle_lock = threading.RLock()
         self._is_started = False
         self._work_deadline = 0.0
@@ -107,19 +104,17 @@ class Engine:
 
         The call runs on this thread, unless it can share batches with those of other threads.
         """
-        is_closed = bool if must_finish else self.is_closed
-        number = next(self._call_numbers)
-        slot = number % _RECENT_CALLS
+        key, is_closed = object(), bool if must_finish else self.is_closed
         try:
-            self._recent_calls[slot] = number
-            if _RECENT_CALLS - self._recent_calls.count(0) >= _MIN_RUNNING_CALLS and self._can_wait_for_background():
-                return self.scheduler.run(work, is_closed)
-            return run_blocking(work, is_closed)
+            self._blocking_calls.add(key)
+            return self.scheduler.run(work, is_closed) if self._should_batch() else run_blocking(work, is_closed)
         finally:
-            if self._recent_calls[slot] == number:
-                self._recent_calls[slot] = 0
+            self._blocking_calls.discard(key)
 
-    def _can_wait_for_background(self) -> bool:
+    def _should_batch(self) -> bool:
+        queued = len(self.manager.waiters) - self.manager.batcher.calls_with_wait
+        if len(self._blocking_calls) - queued < _MIN_ACTIVE_CALLS:
+            return False
         # gevent may have patched `select` but not `threading`, whose locks then block every greenlet.
         # After the exit hook has closed the engine, the interpreter stops the background thread.
         return inspect.isbuiltin(select.select) and not self.is_closed() and not self.scheduler.is_current_thread
@@ -351,7 +346,9 @@ def _at_exit() -> None:
     engines = [engine for engine in list(_engines) if engine.pid == os.getpid()]
     failed = [(state, engine.manager.releases) for engine in engines for state in engine.fail_open_blocks()]
     deadline = clock.now() + _RELEASE_TIMEOUT
-    futures.wait([engine.close(is_exit=True).future for engine in engines], RETRY_TIMEOUT)
+    closing_deadline = clock.now() + RETRY_TIMEOUT
+    for closing in [engine.close(is_exit=True) for engine in engines]:
+        closing.join(max(closing_deadline - clock.now(), 0.0))
 
     # An engine that was closed earlier has not waited for these releases.
     run_blocking(poll_until(lambda: not any(state in pending for state, pending in failed), deadline))

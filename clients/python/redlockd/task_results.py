@@ -19,7 +19,7 @@ async def result_of[R](scheduler: Scheduler, task: Task[R]) -> R:
     loop, finished = asyncio.get_running_loop(), asyncio.Event()
     task.call_when_done(lambda: _notify((scheduler, loop), finished))
     await finished.wait()
-    return task.future.result()
+    return task.result()
 
 
 def _notify(route: _Route, finished: asyncio.Event) -> None:

@@ -99,7 +99,7 @@ class FakeService:
                 engine = client._begin_close()
                 vars(client).update(attributes)
                 if engine:
-                    engine.close().future.result()
+                    engine.close().result()
 
     def hold(self, name: str, *, owner: str = "another client") -> None:
         """Simulates contention: another client takes the lock, until `free` is called."""

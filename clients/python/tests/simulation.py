@@ -31,16 +31,16 @@ class VirtualScheduler(Scheduler):
     def _select(self, timeout: float) -> list[Any]:
         if self.now > MAX_VIRTUAL_SECONDS:
             raise AssertionError(f"still waiting after {self.now} virtual seconds")
-        if not self._is_finished():
+        if not self._awaited.is_done:
             self.now += timeout
         return []
 
     def finish[T](self, task: Task[T]) -> T:
         """Runs all tasks until one has finished, and returns its result."""
-        self._is_finished = task.future.done
-        while not task.future.done():
+        self._awaited: Task[Any] = task
+        while not task.is_done:
             self._run_once()
-        return task.future.result()
+        return task.result()
 
     def advance(self, seconds: float) -> None:
         async def sleep() -> None:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
 from cluster import Proxy
-from mock_case import MockTestCase, override
+from mock_case import CONTENDED, MockTestCase, override
 from mock_proxy import until
 from redis_servers import Redis, Sandbox
 
@@ -20,7 +20,7 @@ from redlockd import engine
 from redlockd.connection import Connection
 from redlockd.messages import CALL_BATCH
 
-CALLERS = 32
+CALLERS = 2 * engine._MIN_ACTIVE_CALLS
 
 
 def record_requests(test):
@@ -129,23 +129,30 @@ class RealProxy(MockTestCase):
 
 
 class BlockingCalls(MockTestCase):
-    def test_one_caller_stays_on_its_thread_beside_idle_waiters(self):
-        server = self.start(override(acquire=lambda message: None if "wait" in message else (200, {"contended": {}})))
+    def start_waiters(self, count):
+        """Returns a client, and the futures of its threads that wait for a held lock."""
+        server = self.start(override(acquire=lambda message: None if "wait" in message else CONTENDED))
+        pool = self.enterContext(ThreadPoolExecutor(count))
         locks = self.client(server)
-        with ThreadPoolExecutor(CALLERS) as pool, contextlib.closing(locks):
-            waiters = [pool.submit(locks.try_lock, "held", wait=300) for _ in range(CALLERS)]
-            until("the waiters", lambda: len(server.messages("Acquire")) == CALLERS)
-            requests = record_requests(self)
-            for _ in range(engine._RECENT_CALLS):
-                self.assertIsNone(locks.try_lock("free"))
-            self.assertIs([thread for _, body, thread in requests if b"free" in body][-1], threading.current_thread())
+        waiters = [pool.submit(locks.try_lock, "held", wait=300) for _ in range(count)]
+        until("the waiters", lambda: len(server.messages("Acquire")) == count)
+        return locks, waiters
 
-        # Closing has ended the waiters, whichever thread ran them.
-        self.assertEqual({str(waiter.exception()) for waiter in waiters}, {"the client was closed"})
+    def test_one_caller_stays_on_its_thread_beside_idle_waiters(self):
+        locks, _ = self.start_waiters(CALLERS)
+        requests = record_requests(self)
+        self.assertIsNone(locks.try_lock("other"))
+        self.assertEqual([thread for _, body, thread in requests if b"other" in body], [threading.current_thread()])
+
+    def test_closing_ends_a_call_on_the_background_thread(self):
+        self.enterContext(patch.object(engine, "_MIN_ACTIVE_CALLS", 1))
+        locks, [waiter] = self.start_waiters(1)
+        locks.close()
+        self.assertRaisesRegex(redlockd.Unavailable, "closed", waiter.result, 20)
 
     def test_greenlets_never_block_on_the_background_thread(self):
         locks, requests = self.client(self.start()), record_requests(self)
-        self.enterContext(patch.object(engine, "_MIN_RUNNING_CALLS", 1))
+        self.enterContext(patch.object(engine, "_MIN_ACTIVE_CALLS", 1))
         locks.try_lock("a")
         with patch.object(select, "select", wraps=select.select):
             locks.try_lock("b")

@@ -214,7 +214,7 @@ class AmongManyThreads(InjectionTestCase):
 
     def setUp(self):
         super().setUp()
-        self.enterContext(patch("redlockd.engine._MIN_RUNNING_CALLS", 1))
+        self.enterContext(patch("redlockd.engine._MIN_ACTIVE_CALLS", 1))
         self.locks = self.client(self.server)
 
     def test_block(self):

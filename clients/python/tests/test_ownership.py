@@ -36,7 +36,7 @@ class GarbageCollection(MockTestCase):
         server = self.start()
         client = redlockd.Client(server.url)
         engine = client.lock("a", ttl=0.6).acquire()._engine
-        self.addCleanup(lambda: engine.close().future.result())
+        self.addCleanup(lambda: engine.close().result())
         del client
         gc.collect()
         until("renewals", lambda: len(server.messages("Renew")) >= 2)
