@@ -89,7 +89,9 @@ class CallBatcher:
     def can_batch(self, proxy: Proxy) -> bool:
         """Returns whether a call that starts now may find others with which to share a request."""
         scheduler = self._scheduler
-        return bool(self._open or scheduler.has_backlog) and scheduler.is_current_thread and proxy.accepts(CALL_BATCH)
+        if scheduler.current is None or not scheduler.is_current_thread:
+            return False
+        return bool(self._open or scheduler.has_backlog) and proxy.accepts(CALL_BATCH)
 
     async def call(
         self,

@@ -73,8 +73,8 @@ class Engine:
         self._renewals = Renewals(self.manager, self.leases, on_renewal_error, self.release_in_background)
         #: The background calls that closing cancels.
         self._requests: set[Task[Any]] = set()
-        #: One entry for each call of `run`.
-        self._blocking_calls: set[object] = set()
+        #: The ID of each coroutine that `run` is running.
+        self._blocking_calls: set[int] = set()
         self._lifecycle_lock = threading.RLock()
         self._is_started = False
         self._work_deadline = 0.0
@@ -104,12 +104,14 @@ class Engine:
 
         The call runs on this thread, unless it can share batches with those of other threads.
         """
-        key, is_closed = object(), bool if must_finish else self.is_closed
+        calls, key, is_closed = self._blocking_calls, id(work), bool if must_finish else self.is_closed
         try:
-            self._blocking_calls.add(key)
-            return self.scheduler.run(work, is_closed) if self._should_batch() else run_blocking(work, is_closed)
+            calls.add(key)
+            if len(calls) >= _MIN_ACTIVE_CALLS and self._should_batch():
+                return self.scheduler.run(work, is_closed)
+            return run_blocking(work, is_closed)
         finally:
-            self._blocking_calls.discard(key)
+            calls.discard(key)
 
     def _should_batch(self) -> bool:
         queued = len(self.manager.waiters) - self.manager.batcher.calls_with_wait
