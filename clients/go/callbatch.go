@@ -14,6 +14,10 @@ import (
 // A call batch is a CallBatch request with acquires and releases that were ready at the same moment.
 // The goroutine of its first call, the leader, waits until its lane has a free connection, and yields
 // the processor so that other runnable calls can join. It then sends the batch, without any timer.
+//
+// A response wakes many goroutines, whose callers often make their next call at once. A yield does not
+// let them run first, because an idle processor resumes the leader immediately. The leader therefore
+// also waits until they have run. That takes no I/O, so a slow call delays no other batch.
 
 const (
 	callBatchMethod = "redlock.v1.CallBatchService/CallBatch"
@@ -54,6 +58,8 @@ type callBatch struct {
 	sent time.Duration
 	// done is closed once the result or the error of every call is set.
 	done chan struct{}
+	// waiting counts the calls that have not resumed with their result.
+	waiting *sync.WaitGroup
 }
 
 // batchedCall is an acquire or release in a batch.
@@ -91,6 +97,7 @@ func (p *proxy) callInBatch(ctx context.Context, lane *lane, request callRequest
 		p.leadBatch(ctx, lane, batch)
 	}
 	<-batch.done
+	batch.waiting.Done()
 	return call.result, batch.sent, call.err
 }
 
@@ -109,6 +116,7 @@ func (p *proxy) leadBatch(ctx context.Context, lane *lane, batch *callBatch) {
 	defer lane.connections.release()
 	if len(batch.calls) > 1 {
 		p.sendCalls(ctx, batch)
+		lane.woken.Store(batch.waiting)
 	}
 }
 
@@ -123,15 +131,23 @@ func (b *callBatcher) join(lane *lane, call *batchedCall) (batch *callBatch, isL
 	size := len(call.encoded) + len(",")
 	isLeader = lane.open == nil || !fitsInBatch(len(lane.open.calls)+1, lane.open.size+size)
 	if isLeader {
-		lane.open = &callBatch{size: len(callBatchPrefix + callBatchSuffix), done: make(chan struct{})}
+		lane.open = &callBatch{
+			size: len(callBatchPrefix + callBatchSuffix), done: make(chan struct{}), waiting: new(sync.WaitGroup),
+		}
 	}
 	batch = lane.open
+	batch.waiting.Add(1)
 	batch.calls, batch.size = append(batch.calls, call), batch.size+size
 	return batch, isLeader
 }
 
-// collect yields for as long as calls join a batch, and then closes it to new calls.
+// collect lets the calls of the latest response resume, and yields for as long as calls join a batch.
+// It then closes the batch to new calls.
 func (b *callBatcher) collect(lane *lane, batch *callBatch) {
+	if woken := lane.woken.Load(); woken != nil {
+		woken.Wait()
+	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for yields, length := 0, 0; yields < maxYields && length < len(batch.calls) && lane.open == batch; yields++ {

@@ -127,6 +127,23 @@ func (b batchTest) delayDials() {
 
 func dropsConnection(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
 
+func TestBatchWaitsForTheCallersThatAResponseHasWoken(t *testing.T) {
+	simulateCalls(t, func(b batchTest) {
+		b.mustLockTogether(Options{}, "a", "b")
+		// Simulate a goroutine of that batch that gets no processor for 100 ms.
+		woken := b.client.first.Load().batcher.defaultLane.woken.Load()
+		woken.Go(func() { time.Sleep(100 * time.Millisecond) })
+
+		concurrently(2, func(i int) {
+			time.Sleep(time.Duration(i) * 50 * time.Millisecond)
+			_, _, err := b.client.Lock(context.Background(), fmt.Sprint("next", i), Options{})
+			expectEqual(b.T, "acquire error", err, nil)
+		})
+
+		b.expectCalls(b.first, "CallBatch", "a,b next0,next1")
+	})
+}
+
 func TestLoneCallerSendsSingleRequestsWithoutYielding(t *testing.T) {
 	simulateBatches(t, func(b batchTest) {
 		b.client.first.Load().batcher.yield = func() { b.Error("a lone caller yielded") }

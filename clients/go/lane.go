@@ -3,6 +3,8 @@ package redlockd
 import (
 	"context"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -27,6 +29,8 @@ type lane struct {
 	acquires, releases, connections permits
 	// open is the batch that new calls join, or nil. The batcher's mutex guards it.
 	open *callBatch
+	// woken counts the calls of the latest finished batch that have not resumed. It is nil at first.
+	woken atomic.Pointer[sync.WaitGroup]
 }
 
 func newLane(prefix string) *lane {
