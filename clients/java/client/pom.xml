@@ -146,6 +146,7 @@
                   <shadedPattern>redlockd.shaded.redlock.v1.</shadedPattern>
                   <excludes>
                     <exclude>redlock.v1.BatchService</exclude>
+                    <exclude>redlock.v1.CallBatchService</exclude>
                     <exclude>redlock.v1.LockService</exclude>
                     <exclude>redlock.v1.OperatorService</exclude>
                   </excludes>

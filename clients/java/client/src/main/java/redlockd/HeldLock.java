@@ -451,6 +451,7 @@ final class HeldLock {
     boolean needsLongerHold =
         isStillStored && until > Math.max(storedUntil, LeaseClock.now()) + HOLD_TOLERANCE;
     Proxy proxy = lastProxy;
+    long holdUntil = Math.min(until, storedUntil);
     long end = expiry;
     // The lease can expire before the event loop sends the release, but after the work has ended.
     boolean wasValid = loss == null;
@@ -459,7 +460,7 @@ final class HeldLock {
           schedule.cancel();
           return needsLongerHold
               ? releaseWithLongerHold(proxy, end, until)
-              : ring.release(proxy, grant.lockId(), end, storedUntil, Math.min(until, storedUntil))
+              : ring.release(proxy, grant.name(), grant.lockId(), end, storedUntil, holdUntil)
                   .thenApply(wasHeld -> wasHeld || (wasValid && LeaseClock.now() >= end));
         });
   }
@@ -476,12 +477,14 @@ final class HeldLock {
             .ttl(Duration.ofNanos(options.ttl))
             .atMostEvery(rest)
             .bestEffortToken(true);
+    String name = grant.name();
     return new Acquisition(ring, lastAcquire, longer)
         .start()
-        .thenCompose(next -> ring.release(next.proxy(), next.lockId(), next.expiry(), until, until))
+        .thenCompose(
+            next -> ring.release(next.proxy(), name, next.lockId(), next.expiry(), until, until))
         .exceptionallyCompose(
             error ->
-                ring.release(proxy, grant.lockId(), end, grant.holdEnd(), grant.holdEnd())
+                ring.release(proxy, name, grant.lockId(), end, grant.holdEnd(), grant.holdEnd())
                     .thenCompose(
                         wasHeld ->
                             wasHeld

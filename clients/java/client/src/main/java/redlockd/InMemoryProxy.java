@@ -11,6 +11,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import redlock.v1.Lock.AcquireRequest;
+import redlock.v1.Lock.CallBatchRequest;
 import redlock.v1.Lock.CheckRequest;
 import redlock.v1.Lock.GetRequest;
 import redlock.v1.Lock.ReleaseRequest;
@@ -66,6 +67,8 @@ final class InMemoryProxy implements Transport {
       case RenewRequest renew -> table.renew(renew);
       case RenewBatchRequest batch -> renewBatch(batch);
       case ReleaseRequest release -> table.release(release);
+      // The client then sends single calls, which cost no more here.
+      case CallBatchRequest _ -> throw Status.UNIMPLEMENTED.asRuntimeException();
       case CheckRequest check -> table.check(check.getLockId());
       case GetRequest get -> table.get(get.getName());
       case RevokeRequest revoke -> table.revoke(revoke);

@@ -9,6 +9,7 @@ import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.protobuf.Message;
 import com.google.protobuf.StringValue;
 import com.google.rpc.BadRequest;
+import com.google.rpc.ErrorInfo;
 import com.google.rpc.RetryInfo;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
@@ -27,20 +28,21 @@ import java.util.function.Supplier;
 import java.util.regex.Pattern;
 import redlock.v1.Lock.AcquireRequest;
 import redlock.v1.Lock.AcquireResponse;
+import redlock.v1.Lock.Call;
+import redlock.v1.Lock.CallBatchRequest;
+import redlock.v1.Lock.CallFailed;
 import redlock.v1.Lock.ReleaseRequest;
+import redlock.v1.Lock.ReleaseResponse;
 import redlock.v1.Lock.RenewBatchRequest;
 import redlock.v1.Lock.RenewFailed;
 import redlock.v1.Lock.RenewRequest;
 import redlock.v1.Lock.TokenRequirement;
 import redlock.v1.LockServiceGrpc;
 
-/** Single calls to one proxy. Methods and their futures run on the event loop. */
+/** Calls to one proxy, without retries. Methods and their futures run on the event loop. */
 final class Proxy {
   /** The timeout of a call that does not wait for a lock, and the interval of health checks. */
   static final long CALL_TIMEOUT = 2 * SECOND;
-
-  /** How long a proxy that has rejected a batch gets only single renewals. */
-  private static final long BATCH_RETRY_INTERVAL = 60 * SECOND;
 
   /** The description that grpc-java gives to HTTP rejections without a specific gRPC code. */
   private static final Pattern HTTP_REJECTION =
@@ -66,13 +68,24 @@ final class Proxy {
     }
   }
 
-  /** The error of a RenewBatch call that a gateway does not accept. */
+  /** The error of a batch that the proxy or a gateway does not accept. None of its calls ran. */
   static final class BatchRejectedException extends RuntimeException {
     private static final long serialVersionUID = 1;
+
+    /** The routing prefixes of a batch that spans node groups, one per line, or else empty. */
+    final String mixedPrefixes;
+
+    BatchRejectedException(String mixedPrefixes) {
+      this.mixedPrefixes = mixedPrefixes;
+    }
   }
 
   /** The proxy to try if this one fails. The proxies form a ring. */
   Proxy next = this;
+
+  final BatchPolicy renewalBatches = new BatchPolicy();
+  final BatchPolicy callBatches = new BatchPolicy();
+  final CallLanes lanes;
 
   private final String address;
   private final EventLoop loop;
@@ -84,11 +97,8 @@ final class Proxy {
   /** A separate connection for renewals, so that they never queue behind other calls. */
   private final Transport renewals;
 
-  private final CallQueue acquires = new CallQueue();
-  private final CallQueue releases = new CallQueue();
   private final Set<CompletableFuture<?>> waiters = new HashSet<>();
   private Future<?> nextHealthCheck;
-  private volatile long noBatchUntil;
 
   Proxy(String address, EventLoop loop, Supplier<Transport> connect) {
     this.address = address;
@@ -96,43 +106,46 @@ final class Proxy {
     calls = connect.get();
     waits = connect.get();
     renewals = connect.get();
-  }
-
-  boolean acceptsBatches(long now) {
-    return now >= noBatchUntil;
-  }
-
-  /** Stops batches for the retry interval, which starts at the time of the rejection. */
-  void suspendBatches(long rejectedAt) {
-    noBatchUntil = rejectedAt + BATCH_RETRY_INTERVAL;
+    lanes = new CallLanes(() -> new CallBatcher(this, loop));
   }
 
   /**
-   * Starts a call that does not wait for a lock. It fails with a {@link RedlockdException}. A
-   * RenewBatch call can also fail with a {@link BatchRejectedException}.
+   * Starts a request that does not wait for a lock. It fails with a {@link RedlockdException}. A
+   * batch can also fail with a {@link BatchRejectedException}.
    */
   <Q extends Message, R> CompletableFuture<Reply<R>> call(
       MethodDescriptor<Q, R> method, Q request) {
     CompletableFuture<Reply<R>> reply = new CompletableFuture<>();
-    Transport transport = isRenewal(request) ? renewals : calls;
-    Runnable sending = () -> send(transport, method, request, CALL_TIMEOUT, reply);
-    if (request instanceof AcquireRequest) {
-      acquires.add(reply, sending);
-    } else if (request instanceof ReleaseRequest) {
-      releases.add(reply, sending);
+    if (request instanceof AcquireRequest acquire) {
+      lanes.find(acquire.getName()).acquires().queue.add(reply, () -> send(method, request, reply));
     } else {
-      sending.run();
+      send(method, request, reply);
     }
     return reply;
+  }
+
+  /** Starts to release a lease of the named lock, in a batch if possible. */
+  CompletableFuture<Reply<ReleaseResponse>> release(String name, ReleaseRequest request) {
+    BatchedCall<ReleaseRequest, ReleaseResponse> call = BatchedCall.of(request);
+    lanes.find(name).releases().add(call);
+    return call;
   }
 
   private static boolean isRenewal(Message request) {
     return request instanceof RenewRequest || request instanceof RenewBatchRequest;
   }
 
-  /** Starts an Acquire call. A waiting call fails early if the proxy fails a health check. */
+  /**
+   * Starts an Acquire call. A waiting call fails early if the proxy fails a health check. A first
+   * attempt without a wait is a {@link BatchedCall}.
+   */
   CompletableFuture<Reply<AcquireResponse>> acquire(AcquireRequest request) {
     long wait = Durations.nanos(request.getWait());
+    if (wait == 0 && request.getAttempt() == 1) {
+      BatchedCall<AcquireRequest, AcquireResponse> call = BatchedCall.of(request);
+      lanes.find(request.getName()).acquires().add(call);
+      return call;
+    }
     if (wait == 0) {
       return call(LockServiceGrpc.getAcquireMethod(), request);
     }
@@ -190,6 +203,12 @@ final class Proxy {
     return health.response().getValue() != NOT_SERVING;
   }
 
+  /** Sends a request that does not wait for a lock at once, and completes {@code reply}. */
+  <Q extends Message, R> void send(
+      MethodDescriptor<Q, R> method, Q request, CompletableFuture<Reply<R>> reply) {
+    send(isRenewal(request) ? renewals : calls, method, request, CALL_TIMEOUT, reply);
+  }
+
   private <Q extends Message, R> void send(
       Transport transport,
       MethodDescriptor<Q, R> method,
@@ -206,8 +225,8 @@ final class Proxy {
                   () -> {
                     if (error == null) {
                       reply.complete(new Reply<>(response, this, sentAt));
-                    } else if (request instanceof RenewBatchRequest && isRejection(error)) {
-                      reply.completeExceptionally(new BatchRejectedException());
+                    } else if (isBatch(request) && isRejection(error)) {
+                      reply.completeExceptionally(new BatchRejectedException(mixedPrefixes(error)));
                     } else {
                       RedlockdException failure = convert(error, transport, request);
                       markSuspects(Status.fromThrowable(error), failure, transport);
@@ -237,13 +256,42 @@ final class Proxy {
     renewals.markSuspect();
   }
 
-  /** Returns whether the method or the request's size was refused, so that a retry is futile. */
+  private static boolean isBatch(Message request) {
+    return request instanceof RenewBatchRequest || request instanceof CallBatchRequest;
+  }
+
+  /** Returns whether a batch as such was refused, so that a retry is futile. */
   private static boolean isRejection(Throwable error) {
     Status status = Status.fromThrowable(error);
     return switch (status.getCode()) {
-      case UNIMPLEMENTED, PERMISSION_DENIED, INVALID_ARGUMENT -> true;
+      case UNIMPLEMENTED, PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION -> true;
       default -> HTTP_REJECTION.matcher(String.valueOf(status.getDescription())).lookingAt();
     };
+  }
+
+  private static String mixedPrefixes(Throwable error) {
+    List<Any> details = details(Status.fromThrowable(error), Status.trailersFromThrowable(error));
+    ErrorInfo info = find(details, ErrorInfo.getDefaultInstance());
+    return info.getReason().equals("MIXED_GROUPS") ? info.getMetadataOrDefault("prefixes", "") : "";
+  }
+
+  /** Returns the error that a call which failed in a batch would have had by itself. */
+  RedlockdException toError(CallFailed failed, CallBatchRequest batch) {
+    BadRequest.Builder invalid = BadRequest.newBuilder();
+    invalid.addFieldViolationsBuilder().setField(failed.getField());
+    RetryInfo retry = RetryInfo.newBuilder().setRetryDelay(failed.getRetryAfter()).build();
+    Status status = Status.fromCodeValue(failed.getCode());
+    Throwable error =
+        StatusProto.toStatusRuntimeException(
+            com.google.rpc.Status.newBuilder()
+                .setCode(status.getCode().value())
+                .setMessage(failed.getMessage())
+                .addDetails(Any.pack(invalid.build()))
+                .addDetails(Any.pack(retry))
+                .build());
+    RedlockdException failure = convert(error, calls, batch);
+    markSuspects(status, failure, calls);
+    return failure;
   }
 
   /** Returns the error that a Renew call would have had for a renewal that failed in a batch. */
@@ -266,6 +314,11 @@ final class Proxy {
     if (request instanceof RenewBatchRequest batch) {
       for (RenewRequest renewal : batch.getRenewalsList()) {
         text = text.replace(renewal.getLockId(), "***");
+      }
+    }
+    if (request instanceof CallBatchRequest batch) {
+      for (Call call : batch.getCallsList()) {
+        text = call.hasRelease() ? text.replace(call.getRelease().getLockId(), "***") : text;
       }
     }
     text = transport.redact(text);

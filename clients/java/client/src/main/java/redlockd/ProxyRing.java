@@ -6,6 +6,7 @@ import com.google.protobuf.Message;
 import io.grpc.MethodDescriptor;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
 import java.util.function.Predicate;
 import java.util.function.Supplier;
 import redlock.v1.Lock.ReleaseOutcome;
@@ -59,7 +60,8 @@ final class ProxyRing {
   <Q extends Message, R> CompletableFuture<Reply<R>> call(
       Proxy first, MethodDescriptor<Q, R> method, Supplier<Q> request, Predicate<R> hasOutcome) {
     long deadline = LeaseClock.now() + RETRY_TIMEOUT;
-    return new RetriedCall<>(method, request, hasOutcome, deadline).send(first);
+    return new RetriedCall<>(proxy -> proxy.call(method, request.get()), hasOutcome, deadline)
+        .send(first);
   }
 
   /**
@@ -69,7 +71,7 @@ final class ProxyRing {
   <Q extends Message, R> CompletableFuture<Reply<R>> callAtMostOnce(
       MethodDescriptor<Q, R> method, Q request, Predicate<R> hasOutcome) {
     long deadline = LeaseClock.now() + RETRY_TIMEOUT;
-    RetriedCall<Q, R> call = new RetriedCall<>(method, () -> request, hasOutcome, deadline);
+    RetriedCall<R> call = new RetriedCall<>(to -> to.call(method, request), hasOutcome, deadline);
     call.isRepeatable = false;
     return call.send(preferred);
   }
@@ -82,8 +84,8 @@ final class ProxyRing {
   }
 
   /** Releases a lease that no caller has received. */
-  CompletableFuture<Boolean> discard(Proxy first, String lockId, long expiry) {
-    return release(first, lockId, expiry, 0, 0);
+  CompletableFuture<Boolean> discard(Proxy first, String name, String lockId, long expiry) {
+    return release(first, name, lockId, expiry, 0, 0);
   }
 
   /**
@@ -92,7 +94,7 @@ final class ProxyRing {
    * already ended.
    */
   CompletableFuture<Boolean> release(
-      Proxy first, String lockId, long expiry, long storedUntil, long holdEnd) {
+      Proxy first, String name, String lockId, long expiry, long storedUntil, long holdEnd) {
     long start = LeaseClock.now();
     Supplier<ReleaseRequest> request =
         () -> {
@@ -101,10 +103,9 @@ final class ProxyRing {
           return (keepFor > 0 ? builder.setKeepFor(Durations.proto(keepFor)) : builder).build();
         };
     // Release an expired lease too, because a renewal whose response was lost may have extended it.
-    RetriedCall<ReleaseRequest, ReleaseResponse> call =
+    RetriedCall<ReleaseResponse> call =
         new RetriedCall<>(
-            LockServiceGrpc.getReleaseMethod(),
-            request,
+            proxy -> proxy.release(name, request.get()),
             response ->
                 isReleased(response)
                     || response.getOutcome() == ReleaseOutcome.RELEASE_OUTCOME_NOT_HELD,
@@ -135,9 +136,8 @@ final class ProxyRing {
   }
 
   /** One request that is sent to each proxy in turn until its deadline. */
-  private final class RetriedCall<Q extends Message, R> {
-    private final MethodDescriptor<Q, R> method;
-    private final Supplier<Q> request;
+  private final class RetriedCall<R> {
+    private final Function<Proxy, CompletableFuture<Reply<R>>> attempt;
     private final Predicate<R> hasOutcome;
     private final long deadline;
     private final ProxyErrors errors = new ProxyErrors();
@@ -150,19 +150,17 @@ final class ProxyRing {
     private boolean isInDoubt;
 
     RetriedCall(
-        MethodDescriptor<Q, R> method,
-        Supplier<Q> request,
+        Function<Proxy, CompletableFuture<Reply<R>>> attempt,
         Predicate<R> hasOutcome,
         long deadline) {
-      this.method = method;
-      this.request = request;
+      this.attempt = attempt;
       this.hasOutcome = hasOutcome;
       this.deadline = deadline;
     }
 
     CompletableFuture<Reply<R>> send(Proxy proxy) {
-      proxy
-          .call(method, request.get())
+      attempt
+          .apply(proxy)
           .whenComplete(
               (reply, error) -> {
                 if (error == null && hasOutcome.test(reply.response())) {

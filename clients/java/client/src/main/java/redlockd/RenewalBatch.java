@@ -17,9 +17,6 @@ import redlockd.Proxy.Reply;
  * single calls. Methods run on the event loop.
  */
 final class RenewalBatch {
-  private static final int MAX_RENEWALS = 256;
-  private static final int MAX_REQUEST_BYTES = 60_000;
-
   private final Proxy proxy;
   private final List<HeldLock> locks = new ArrayList<>();
   private final RenewBatchRequest.Builder request = RenewBatchRequest.newBuilder();
@@ -31,7 +28,7 @@ final class RenewalBatch {
 
   /** Sends the renewals of one or more leases in as few concurrent calls as possible. */
   static void sendAll(Proxy proxy, List<HeldLock> locks, long now) {
-    if (!proxy.acceptsBatches(now)) {
+    if (!proxy.renewalBatches.isAllowed(now)) {
       locks.forEach(lock -> lock.renew(proxy));
       return;
     }
@@ -50,8 +47,7 @@ final class RenewalBatch {
     RenewRequest renewal = lock.renewRequest();
     int bytes =
         CodedOutputStream.computeMessageSize(RenewBatchRequest.RENEWALS_FIELD_NUMBER, renewal);
-    boolean isFull = locks.size() == MAX_RENEWALS || requestBytes + bytes > MAX_REQUEST_BYTES;
-    if (isFull && !locks.isEmpty()) {
+    if (!BatchPolicy.fits(locks.size() + 1, requestBytes + bytes)) {
       return false;
     }
     locks.add(lock);
@@ -73,7 +69,7 @@ final class RenewalBatch {
   private void finish(Reply<RenewBatchResponse> reply, Throwable error) {
     long now = LeaseClock.now();
     if (error instanceof BatchRejectedException) {
-      proxy.suspendBatches(now);
+      proxy.renewalBatches.suspend(now);
       locks.forEach(lock -> lock.renew(proxy));
     } else if (error instanceof RedlockdException failure) {
       failAll(failure, now);

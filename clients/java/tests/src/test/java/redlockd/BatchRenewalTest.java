@@ -227,8 +227,8 @@ class BatchRenewalTest {
     followers.forEach(BatchRenewalTest::awaitRenewal);
     for (Fixture f : fixtures) {
       // A new lock also shows that the client has not passed over the first proxy.
-      assertThat(f.client.lock("b", LONG).held.grant.proxy().acceptsBatches(LeaseClock.now()))
-          .isFalse();
+      Proxy proxy = f.client.lock("b", LONG).held.grant.proxy();
+      assertThat(proxy.renewalBatches.isAllowed(LeaseClock.now())).isFalse();
       assertThat(singles(f.first)).containsAll(ids(batches(f.first).get(0)));
       assertThat(f.hookErrors).isEmpty();
     }
@@ -240,15 +240,15 @@ class BatchRenewalTest {
     Lease early = f.follower("early", 0);
     Proxy proxy = early.held.grant.proxy();
     long now = LeaseClock.now();
-    proxy.suspendBatches(now);
-    assertThat(proxy.acceptsBatches(now + 59 * SECOND)).isFalse();
-    assertThat(proxy.acceptsBatches(now + 60 * SECOND)).isTrue();
+    proxy.renewalBatches.suspend(now);
+    assertThat(proxy.renewalBatches.isAllowed(now + 59 * SECOND)).isFalse();
+    assertThat(proxy.renewalBatches.isAllowed(now + 60 * SECOND)).isTrue();
     Lease trigger = f.trigger();
     awaitRenewal(early);
     trigger.close();
     assertThat(batches(f.first)).isEmpty();
 
-    proxy.suspendBatches(now - 60 * SECOND);
+    proxy.renewalBatches.suspend(now - 60 * SECOND);
     Lease late = f.follower("late", 0);
     f.trigger();
     awaitRenewal(late);

@@ -19,7 +19,9 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
+import redlock.v1.CallBatchServiceGrpc;
 import redlock.v1.Lock.AcquireRequest;
+import redlock.v1.Lock.CallBatchRequest;
 import redlock.v1.Lock.GetRequest;
 import redlock.v1.Lock.ReleaseRequest;
 import redlock.v1.LockServiceGrpc;
@@ -142,6 +144,31 @@ class ResetTest {
     long start = LeaseClock.now();
     timeOut(LockServiceGrpc.getAcquireMethod(), acquire);
     assertThat(LeaseClock.now() - start).isGreaterThan(Proxy.CALL_TIMEOUT);
+  }
+
+  @Test
+  void batchOfAcquiresFailsOnlyAfterTheReset() throws Exception {
+    isLinkDown = true;
+    CallBatchRequest.Builder batch = CallBatchRequest.newBuilder();
+    batch.addCallsBuilder().setAcquire(acquire);
+
+    long start = LeaseClock.now();
+    timeOut(CallBatchServiceGrpc.getCallBatchMethod(), batch.build());
+
+    assertThat(LeaseClock.now() - start).isGreaterThan(Proxy.CALL_TIMEOUT);
+    assertThat(Await.result(wasReset)).isTrue();
+  }
+
+  @Test
+  void unansweredBatchOfReleasesStaysDeliverable() throws Exception {
+    isLinkDown = true;
+    CallBatchRequest.Builder batch = CallBatchRequest.newBuilder();
+    batch.addCallsBuilder().setRelease(ReleaseRequest.getDefaultInstance());
+
+    timeOut(CallBatchServiceGrpc.getCallBatchMethod(), batch.build());
+    transport.close();
+
+    assertThat(Await.result(wasReset)).isFalse();
   }
 
   @Test
