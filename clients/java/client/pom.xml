@@ -118,12 +118,13 @@
                     <exclude>META-INF/MANIFEST.MF</exclude>
                     <exclude>META-INF/maven/com.google.*/**</exclude>
                     <exclude>META-INF/native-image/**</exclude>
-                    <exclude>META-INF/native/*epoll*</exclude>
+                    <exclude>META-INF/native/**</exclude>
                     <exclude>META-INF/proguard/**</exclude>
                     <exclude>META-INF/services/reactor.*</exclude>
                     <exclude>META-INF/versions/**</exclude>
-                    <!-- gRPC would try to load epoll's library, which causes a JVM warning. -->
+                    <!-- gRPC would try to load their native libraries, which causes a JVM warning. -->
                     <exclude>**/netty/channel/epoll/**</exclude>
+                    <exclude>**/netty/internal/tcnative/**</exclude>
                   </excludes>
                 </filter>
               </filters>
@@ -150,12 +151,6 @@
                     <exclude>redlock.v1.LockService</exclude>
                     <exclude>redlock.v1.OperatorService</exclude>
                   </excludes>
-                </relocation>
-                <!-- Netty derives the file name of its TLS library from its package name. -->
-                <relocation>
-                  <pattern>^META-INF/native/(lib)?io_grpc_</pattern>
-                  <shadedPattern>META-INF/native/$1redlockd_shaded_io_grpc_</shadedPattern>
-                  <rawString>true</rawString>
                 </relocation>
               </relocations>
               <transformers>

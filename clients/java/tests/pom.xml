@@ -114,6 +114,8 @@
         <configuration>
           <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC --enable-native-access=ALL-UNNAMED</argLine>
           <systemPropertyVariables>
+            <!-- Use the JDK's TLS, like the jar, which has no native libraries. -->
+            <io.grpc.netty.shaded.io.netty.handler.ssl.noOpenSsl>true</io.grpc.netty.shaded.io.netty.handler.ssl.noOpenSsl>
             <org.slf4j.simpleLogger.defaultLogLevel>error</org.slf4j.simpleLogger.defaultLogLevel>
           </systemPropertyVariables>
           <properties>

@@ -35,15 +35,12 @@ class PackagingTest {
   }
 
   @Test
-  void classesServicesAndNativeLibrariesHaveOwnNames() throws Exception {
+  void containsOnlyClassesAndServicesWithOwnNames() throws Exception {
     try (ZipFile jar = new ZipFile(packaged("client.jar").toFile())) {
       assertThat(jar.stream().filter(entry -> !entry.isDirectory()).map(ZipEntry::getName))
           .contains("redlockd/LockClient.class")
           .filteredOn(name -> !name.equals("module-info.class"))
-          .filteredOn(
-              name ->
-                  !name.matches(
-                      "redlockd/.*|META-INF/(services/|native/(lib)?|maven/)redlockd\\W?.*"))
+          .filteredOn(name -> !name.matches("redlockd/.*|META-INF/(services|maven)/redlockd.*"))
           .allMatch(name -> name.matches("META-INF/(MANIFEST|LICENSE|NOTICE|license/).*"));
     }
   }
@@ -60,11 +57,15 @@ class PackagingTest {
         directory.resolve("Probe.java"),
         """
         import redlockd.LockClient;
-        import redlockd.shaded.io.grpc.netty.shaded.io.netty.handler.ssl.OpenSsl;
+        import redlockd.shaded.redlock.v1.CallBatchServiceGrpc;
 
         class Probe {
           public static void main(String[] arguments) throws Exception {
-            OpenSsl.ensureAvailability();
+            // A proxy would reject a relocated name, and the client would quietly stop batching.
+            String method = CallBatchServiceGrpc.getCallBatchMethod().getFullMethodName();
+            if (!method.equals("redlock.v1.CallBatchService/CallBatch")) {
+              throw new AssertionError(method);
+            }
             var before = Thread.getAllStackTraces().keySet();
             try (LockClient client = LockClient.builder().servers(arguments[0]).build()) {
               client.lock("packaging").downgrade();
@@ -80,21 +81,34 @@ class PackagingTest {
           }
         }
         """);
-    runProbe(directory, "--enable-native-access=ALL-UNNAMED");
+    runProbe(directory, TestCluster.address());
   }
 
   @Test
-  void plaintextClientCausesNoJvmWarning(@TempDir Path directory) throws Exception {
+  void tlsCausesNoJvmWarning(@TempDir Path directory) throws Exception {
+    TestCluster.address();
+    TestCluster.run(
+        directory,
+        """
+        openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=proxy -keyout tls.key -out tls.crt \\
+          -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE
+        """);
     Files.writeString(
         directory.resolve("Probe.java"),
         """
         void main(String[] arguments) throws Exception {
-          try (var client = redlockd.LockClient.builder().servers(arguments[0]).build()) {
+          var builder = redlockd.LockClient.builder().caFile(Path.of("tls.crt"));
+          try (var client = builder.servers(arguments[0]).build()) {
             client.lock("packaging/quiet").close();
           }
         }
         """);
-    assertThat(runProbe(directory, "")).doesNotContain("WARNING");
+
+    try (TestCluster.Server proxy =
+        TestCluster.addProxy(
+            "--tls-cert-file", directory + "/tls.crt", "--tls-key-file", directory + "/tls.key")) {
+      assertThat(runProbe(directory, "https://" + proxy.address())).doesNotContain("WARNING");
+    }
   }
 
   @Test
@@ -139,11 +153,10 @@ class PackagingTest {
   }
 
   /** Runs Probe.java with only the client's jar and SLF4J, and returns its output. */
-  private static String runProbe(Path directory, String options) throws Exception {
+  private static String runProbe(Path directory, String address) throws Exception {
     String classPath = packaged("client.jar") + File.pathSeparator + packaged("slf4j-api");
     return TestCluster.run(
         directory,
-        "java -XX:TieredStopAtLevel=1 %s -cp '%s' Probe.java %s"
-            .formatted(options, classPath, TestCluster.address()));
+        "java -XX:TieredStopAtLevel=1 -cp '%s' Probe.java %s".formatted(classPath, address));
   }
 }
