@@ -10,8 +10,8 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// poolSize gives every caller its own connection to each node.
-const poolSize = 64
+// poolSize gives each of up to 512 callers its own connection to each node. Connections open on demand.
+const poolSize = 512
 
 func init() { sides["redsync"] = connectRedsync }
 
