@@ -184,7 +184,7 @@ fn holder_json(holder: &Holder) -> JsonObject {
             .field("held_for_ms", millis(held_for))
             .text("proxy", &holder.proxy)
             .text("peer", &holder.peer)
-            .text("reason", &holder.reason)
+            .reason(&holder.reason)
     });
 
     JsonObject::new()

@@ -10,11 +10,11 @@ use redlock_proto::Holder;
 use redlock_types::text;
 
 use crate::calendar::{self, Calendar, CalendarUnit, Period, parse_time_of_day, parse_time_zone};
-use crate::json::{JsonObject, millis};
+use crate::json::{JsonObject, millis, timestamp};
 use crate::{CliError, ClientArgs, ExitCode, hold_lookup, marker};
 use redlockd_format::duration::from_proto;
 use redlockd_format::holder::{held_for, hold_terms, owner_label, reason_suffix};
-use redlockd_format::job::{Marker, PeriodState, RunResult};
+use redlockd_format::job::{Marker, PeriodState};
 use redlockd_format::lock;
 
 /// Arguments of `redlockd job`.
@@ -66,14 +66,14 @@ impl PeriodReport {
 
     fn json(&self) -> JsonObject {
         let holder = self.marker.as_ref().map(|marker| &marker.holder);
-        let result = holder.and_then(|holder| RunResult::parse(&holder.reason));
+        let result = self.marker.as_ref().and_then(Marker::result);
         JsonObject::new()
             .text("period", &self.label)
             .text("state", self.state.name())
-            .optional("ended_at", result.map(|result| result.ended_at))
+            .optional("ended_at", result.map(|result| timestamp(result.ended_at)))
             .optional("exit_code", result.map(|result| result.exit_code))
             .optional("owner", holder.map(|holder| holder.owner.as_str()))
-            .optional("reason", holder.map(|holder| holder.reason.as_str()))
+            .merge(holder.map(|holder| JsonObject::new().reason(&holder.reason)))
     }
 
     fn line(&self) -> String {

@@ -1,5 +1,8 @@
 //! Builds the objects that the commands print with `--output json`.
 
+use std::time::SystemTime;
+
+use redlockd_format::job::RunResult;
 use serde_json::{Map, Value};
 
 /// A JSON object whose keys keep the order in which they were added.
@@ -33,6 +36,14 @@ impl JsonObject {
         self.field(key, duration.map_or(0, millis))
     }
 
+    /// Adds a lease's `reason`. The reason of a job's marker is decoded, and may add
+    /// `period_ends_at`.
+    pub(crate) fn reason(self, reason: &str) -> Self {
+        let Some(result) = RunResult::parse(reason) else { return self.text("reason", reason) };
+        self.field("reason", result.to_string())
+            .optional("period_ends_at", result.period_end.map(timestamp))
+    }
+
     /// Adds a field unless `value` is `None`.
     pub(crate) fn optional(self, key: &str, value: Option<impl Into<Value>>) -> Self {
         match value {
@@ -61,6 +72,11 @@ impl From<JsonObject> for Value {
     fn from(object: JsonObject) -> Self {
         Self::Object(object.0)
     }
+}
+
+/// Formats a time in UTC and in whole seconds, such as `2026-12-27T02:04:41Z`.
+pub(crate) fn timestamp(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 /// Converts a protobuf duration to whole milliseconds, rounding down. Returns 0 if it is negative.

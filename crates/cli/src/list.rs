@@ -153,7 +153,7 @@ fn lock_json(lock: &HeldLock) -> JsonObject {
         let times = JsonObject::new()
             .millis("hold_left_ms", lock.hold_left)
             .text("until", &end_time(ends_in));
-        times.text("reason", &lock.reason).text("identity", &lock.identity)
+        times.reason(&lock.reason).text("identity", &lock.identity)
     });
 
     JsonObject::new()

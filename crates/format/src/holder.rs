@@ -9,6 +9,7 @@ use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 
 use super::duration::{format_duration, from_proto};
+use super::run_result::RunResult;
 
 /// Explanation of what a revocation does not achieve for the lock of a drop-in.
 pub const DROP_IN_NOTICE: &str = "If this drop-in is in the stage `both`, its library's key also \
@@ -49,7 +50,15 @@ pub fn listed_hold_terms(lock: &HeldLock) -> Option<String> {
 
 /// Returns `: REASON`, or nothing for an empty reason.
 pub fn reason_suffix(reason: &str) -> String {
-    if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) }
+    if reason.is_empty() { String::new() } else { format!(": {}", reason_text(reason)) }
+}
+
+/// Formats a lease's reason for display. The reason of a job's marker is decoded.
+pub fn reason_text(reason: &str) -> String {
+    match RunResult::parse(reason) {
+        Some(result) => format!("{result}{}", result.period_suffix()),
+        None => text::visible(reason).to_string(),
+    }
 }
 
 /// Returns whether a hold is presented as released.

@@ -8,7 +8,7 @@ use redlock_proto::{GetResponse, Holder, NodeVote, NodeVoteState, Waiter};
 use redlock_types::text;
 
 use super::duration::{format_duration, format_proto_duration, from_proto};
-use super::holder::{end_time, lease_state};
+use super::holder::{end_time, lease_state, reason_text};
 
 /// The way in which a lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +137,7 @@ impl<'a> Lease<'a> {
             lines.push(format!("last renewed {} ago", format_duration(ago)));
         }
         if !reason.is_empty() {
-            lines.push(format!("reason: {}", text::visible(reason)));
+            lines.push(format!("reason: {}", reason_text(reason)));
         }
         lines
     }

@@ -97,3 +97,28 @@ async fn a_marker_lasts_a_further_period_as_far_as_max_hold_allows() {
     assert_eq!(late.code, DONE);
     assert_contains(&late.stdout, &["2027-01-31  unknown: its marker may have expired"]);
 }
+
+#[tokio::test]
+async fn a_marker_states_the_end_of_its_period_in_every_time_zone() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    let machine = Machine::new(proxy);
+    let args = "report --once-per day --time-zone Asia/Kolkata";
+    let marker = format!("report@{}", machine.at("2026-12-27 02:00:00").attempt(args));
+    let end = "2026-12-27T18:30:00Z";
+
+    let job = format!("job {args}");
+    for command in [&job, &format!("get {marker}"), "list"] {
+        let output =
+            |flags| machine.redlockd(&format!("{command} {flags}")).output().unwrap().into();
+        let CommandOutput { stdout, .. } = output("");
+        let words = Vec::from_iter(stdout.split_whitespace()).join(" ");
+        assert_contains(&words, &[&format!("for the period that ends at {end}")]);
+
+        let object = &objects(&output("-o json"))[0];
+        let object = object.get("current").unwrap_or(object);
+        assert_eq!(object["period_ends_at"], end, "{command}");
+        let reason = object["reason"].as_str().unwrap();
+        assert_eq!(reason.len(), "succeeded at 2026-12-27T02:00:00Z".len(), "{reason}");
+    }
+}

@@ -29,8 +29,10 @@ async fn machines_with_both_versions_run_each_period_once() {
 
                 finish(job).await;
                 assert_eq!(second.at(time).attempt(&args), "", "{unit} is done");
-                let shown = objects(&new.at(time).job(&format!("{args} -o json")));
-                assert_eq!(shown[0]["current"]["state"], "succeeded", "{unit}");
+                for machine in [&old, &new] {
+                    let shown = objects(&machine.at(time).job(&format!("{args} -o json")));
+                    assert_eq!(shown[0]["current"]["state"], "succeeded", "{unit}");
+                }
             }
 
             let args = format!("-q -E 0 {args}");
