@@ -278,6 +278,7 @@ mod tests {
             leases_below: 3,
             tree: Some(TreeHolder { name: "//t".into(), holder: Some(holder) }),
             total_waiters: 2,
+            ..GetResponse::default()
         };
         assert_json(
             lock_json("a", &response),

@@ -553,6 +553,10 @@ pub struct GetResponse {
     /// Number of callers waiting for the lock at all proxies, including those that `line` omits.
     #[prost(uint32, tag = "9")]
     pub total_waiters: u32,
+    /// First caller that waits for a subtree lock on an ancestor of this path. Newer requests for this
+    /// name wait behind it.
+    #[prost(message, optional, tag = "10")]
+    pub tree_waiter: ::core::option::Option<TreeWaiter>,
     /// Exactly one field is set.
     #[prost(oneof = "get_response::State", tags = "1, 2")]
     pub state: ::core::option::Option<get_response::State>,
@@ -581,6 +585,17 @@ pub struct TreeHolder {
     #[prost(message, optional, tag = "2")]
     pub holder: ::core::option::Option<Holder>,
 }
+/// A caller that is waiting for a subtree lock. Both fields are empty if the caller of `Get` may not
+/// see the path.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TreeWaiter {
+    /// Path at the root of the requested subtree.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The waiting caller.
+    #[prost(message, optional, tag = "2")]
+    pub waiter: ::core::option::Option<Waiter>,
+}
 /// A caller that is waiting for a lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Waiter {
@@ -604,6 +619,10 @@ pub struct Waiter {
     /// that a multi-name request keeps while it waits.
     #[prost(string, repeated, tag = "6")]
     pub holds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the caller waits for the names below the path, and not for the path itself. It then
+    /// requests a subtree lock if `mode` is exclusive, and otherwise a lock on one of those names.
+    #[prost(bool, tag = "7")]
+    pub below: bool,
 }
 /// The holder of a lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -670,6 +689,17 @@ pub struct Holder {
     /// unavailable. After a quarantine, the holder may still be working.
     #[prost(bool, tag = "17")]
     pub released: bool,
+    /// Whether the owner is still waiting for another name of its request, and has only reserved this
+    /// one. A reservation blocks other callers, but has no fencing token. This field comes from the wait
+    /// queues, so it can be out of date by about a second.
+    #[prost(bool, tag = "18")]
+    pub waiting: bool,
+    /// Name in whose queue the owner waits, if `waiting` is set and the caller may see that name.
+    #[prost(string, tag = "19")]
+    pub waits_for: ::prost::alloc::string::String,
+    /// Whether the lease also covers all names below the path.
+    #[prost(bool, tag = "20")]
+    pub subtree: bool,
 }
 /// Result for a lock that no lease holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -845,6 +875,9 @@ pub struct HeldLock {
     /// Identity that requested or last changed the long hold. See `Holder.identity`.
     #[prost(string, tag = "18")]
     pub identity: ::prost::alloc::string::String,
+    /// Whether the owner has only reserved the name. See `Holder.waiting`.
+    #[prost(bool, tag = "19")]
+    pub waiting: bool,
 }
 /// A client-to-proxy message on a Session stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3230,8 +3263,8 @@ pub struct RevokeRequest {
     /// Name of the lock.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Reason for the revocation, written to the log and the audit log and sent to the holder: 1 to
-    /// 256 bytes of UTF-8 without control characters.
+    /// Reason for the revocation: 1 to 256 bytes of UTF-8 without control characters. It is written to
+    /// the log and the audit log. Only a holder with a session at this proxy receives it.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
     /// Public ID of the lease to revoke, from `Holder.lease` or `HeldLock.lease`. The call fails with
@@ -3567,7 +3600,8 @@ pub struct OverviewResponse {
     /// Whether the figures are limited to the locks that this caller has permission to see.
     #[prost(bool, tag = "8")]
     pub restricted: bool,
-    /// The first 100 held locks, sorted by the bytes of their names.
+    /// The first 100 held locks, sorted by the bytes of their names. Here and in `longest_held`, the
+    /// entry of a shared lock describes its oldest holder.
     #[prost(message, repeated, tag = "9")]
     pub first: ::prost::alloc::vec::Vec<HeldLock>,
     /// Up to 20 owners that hold the most locks, in descending order.

@@ -144,6 +144,7 @@ fn proto_waiter(
         proxy: proxy.to_owned(),
         mode: proto_mode(waiter.mode),
         holds: holds.filter(|name| is_visible(name, visibility)).map(str::to_owned).collect(),
+        below: false,
     }
 }
 
