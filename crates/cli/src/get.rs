@@ -3,7 +3,9 @@
 use clap::Args;
 use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
-use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState, TreeHolder};
+use redlock_proto::{
+    GetRequest, GetResponse, Holder, NodeVote, NodeVoteState, TreeHolder, TreeWaiter,
+};
 use redlock_types::text;
 
 use super::table::{Alignment, Table, wrapped};
@@ -38,16 +40,21 @@ pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
         .call(async |calls| LockServiceClient::new(calls).get(request.clone()).await)
         .await?;
     let state = response.state.as_ref().ok_or_else(unexpected_response)?;
-    let head = format!("{}: {}", outcome_name(Some(state)), text::name(&args.name));
+    let head = |word| format!("{word}: {}", text::name(&args.name));
+    let outcome = outcome_name(Some(state));
 
     let lock = LockDescription::new(&args.name, &response);
     let (fields, head, lock) = match args.slots {
         Some(slots @ 2..) => (
             semaphore_json(&args.name, slots, &response),
-            format!("{head}, {} of {slots} semaphore slots are taken", response.holders.len()),
+            format!(
+                "{}, {} of {slots} semaphore slots are taken",
+                head(outcome),
+                response.holders.len()
+            ),
             lock.with_slots(&response),
         ),
-        _ => (lock_json(&args.name, &response), head, lock),
+        _ => (lock_json(&args.name, &response), head(lock.obstacle().unwrap_or(outcome)), lock),
     };
     args.client.try_print(fields, || lock_text(head, &lock, &response.votes))?;
     Ok(ExitCode::DONE)
@@ -74,9 +81,31 @@ fn lock_text(head: String, lock: &LockDescription<'_>, votes: &[NodeVote]) -> St
         let head = format!("held: {} and its subtree", text::name(&lease.name));
         lines.extend(exclusive_holder_lines(&head, lease).iter().map(|line| below(line)));
     }
+    lines.extend(lock.reservations.iter().map(|lease| below(&reservation_text(lock, lease))));
+    lines.extend(lock.subtree_waiter.map(|waiter| below(&subtree_waiter_text(waiter))));
     lines.extend(wait_queue_lines(lock));
     lines.extend(votes.iter().map(vote_text));
     lines.join("\n")
+}
+
+fn reservation_text(lock: &LockDescription<'_>, lease: &Lease<'_>) -> String {
+    let Holder { owner, waits_for, .. } = lease.holder;
+    let (owner, name) = (owner_label(owner), text::name(&lease.name));
+    let subtree = if lease.is_above(lock.name) { " and its subtree" } else { "" };
+    let awaited = match &**waits_for {
+        "" => "a name that you may not see".to_owned(),
+        awaited if awaited == lease.name => "its subtree".to_owned(),
+        awaited => text::name(awaited).to_string(),
+    };
+    format!("waiting: {owner} has reserved {name}{subtree}, and waits for {awaited}")
+}
+
+fn subtree_waiter_text(TreeWaiter { name, waiter }: &TreeWaiter) -> String {
+    let request = match waiter {
+        Some(waiter) => format!("{} by {}", text::name(name), waiter_text(waiter)),
+        None => "a parent that you may not see".to_owned(),
+    };
+    format!("new requests wait behind a request for the subtree of {request}")
 }
 
 /// Formats a detail line, indented by two columns and wrapped.
@@ -133,6 +162,7 @@ fn lock_json(name: &str, response: &GetResponse) -> JsonObject {
 
     json.unless_default("leases_below", *leases_below)
         .optional("tree", tree.as_ref().map(tree_json))
+        .optional("tree_waiter", response.tree_waiter.as_ref().map(tree_waiter_json))
         .field("waiters", *waiters)
         .list("line", line.iter().map(waiter_json))
         .list("votes", votes.iter().map(vote_json))
@@ -153,6 +183,10 @@ fn semaphore_json(name: &str, slots: u32, response: &GetResponse) -> JsonObject 
 
 fn tree_json(TreeHolder { name, holder }: &TreeHolder) -> JsonObject {
     JsonObject::new().text("name", name).merge(holder.as_ref().map(holder_json))
+}
+
+fn tree_waiter_json(TreeWaiter { name, waiter }: &TreeWaiter) -> JsonObject {
+    JsonObject::new().text("name", name).merge(waiter.as_ref().map(waiter_json))
 }
 
 fn wait_queue_lines(&LockDescription { waiters, queue, .. }: &LockDescription<'_>) -> Vec<String> {
@@ -193,6 +227,8 @@ fn holder_json(holder: &Holder) -> JsonObject {
         .optional("fencing_token", holder.fencing_token)
         .text("lease", &holder.lease)
         .field("revoked", holder.revoked)
+        .unless_default("waiting", holder.waiting)
+        .unless_default("waits_for", holder.waits_for.as_str())
         .merge(metadata)
         .optional("renewed_ago_ms", holder.renewed_ago.map(millis))
         .optional("hold_left_ms", holder.hold_left.map(millis))

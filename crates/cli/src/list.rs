@@ -166,6 +166,7 @@ fn lock_json(lock: &HeldLock) -> JsonObject {
         .text("lease", &lock.lease)
         .field("revoked", lock.revoked)
         .unless_default("holders", lock.holders)
+        .unless_default("waiting", lock.waiting)
         .merge(hold)
 }
 

@@ -22,12 +22,13 @@ pub fn owner_label(owner: &str) -> &str {
 
 /// Formats a lock's holders for a table cell, such as `ann +2` for `ann` and two other holders.
 ///
-/// The named holder is the one whose lease expires last.
+/// A waiter that has only reserved the name is shown as `ann (waiting)`.
 pub fn holders_cell(lock: &HeldLock) -> String {
+    let waiting = if lock.waiting { " (waiting)" } else { "" };
     if lock.holders > 1 {
-        format!("{} +{}", lock.owner, lock.holders - 1)
+        format!("{}{waiting} +{}", lock.owner, lock.holders - 1)
     } else {
-        lock.owner.clone()
+        format!("{}{waiting}", lock.owner)
     }
 }
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use redlock_proto::get_response::State;
-use redlock_proto::{GetResponse, Holder, NodeVote, NodeVoteState, Waiter};
+use redlock_proto::{GetResponse, Holder, NodeVote, NodeVoteState, TreeWaiter, Waiter};
 use redlock_types::text;
 
 use super::duration::{format_duration, format_proto_duration, from_proto};
@@ -32,8 +32,12 @@ pub struct LockDescription<'a> {
     pub occupancy: Occupancy,
     /// The exclusive holder, every reader, or the holder of every taken slot.
     pub leases: Vec<Lease<'a>>,
+    /// The keys that waiters have reserved: the name, its slots or the subtree of an ancestor.
+    pub reservations: Vec<Lease<'a>>,
     /// The subtree lock on an ancestor, which blocks this name.
     pub subtree: Option<Lease<'a>>,
+    /// The first waiter for the subtree of an ancestor, behind which newer requests wait.
+    pub subtree_waiter: Option<&'a TreeWaiter>,
     /// The number of waiters at all proxies.
     pub waiters: usize,
     /// The waiters that have waited longest.
@@ -44,23 +48,34 @@ pub struct LockDescription<'a> {
 impl<'a> LockDescription<'a> {
     /// Describes the response to a `Get` without slots.
     pub fn new(name: &'a str, response: &'a GetResponse) -> Self {
-        let (occupancy, leases) = match holder(response) {
-            None => (Occupancy::Free, Vec::new()),
+        let (mode, all) = match holder(response) {
             Some(holder) if response.holders.is_empty() => {
                 (Occupancy::Exclusive, vec![Lease::new(name.into(), holder, &response.votes)])
             }
-            Some(_) => {
+            _ => {
                 let reader = |holder| Lease::new(name.into(), holder, &[]);
                 (Occupancy::Shared, response.holders.iter().map(reader).collect())
             }
         };
-        let subtree = response.tree.as_ref().and_then(|tree| {
+        let (mut reservations, leases): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|lease| lease.holder.waiting);
+
+        let mut subtree = response.tree.as_ref().and_then(|tree| {
             Some(Lease::new(tree.name.as_str().into(), tree.holder.as_ref()?, &[]))
         });
+        reservations.extend(subtree.take_if(|lease| lease.holder.waiting));
 
-        let waiters = response.line.len().max(response.total_waiters as usize);
-        let GetResponse { line: queue, leases_below, .. } = response;
-        Self { name, occupancy, leases, subtree, waiters, queue, leases_below: *leases_below }
+        Self {
+            name,
+            occupancy: if leases.is_empty() { Occupancy::Free } else { mode },
+            leases,
+            reservations,
+            subtree,
+            subtree_waiter: response.tree_waiter.as_ref(),
+            waiters: response.line.len().max(response.total_waiters as usize),
+            queue: &response.line,
+            leases_below: response.leases_below,
+        }
     }
 
     /// Replaces the leases with those in `semaphore`, the response to a `Get` with slots.
@@ -70,8 +85,20 @@ impl<'a> LockDescription<'a> {
             0 => Lease::new(self.name.into(), holder, &[]),
             slot => Lease::new(format!("{}#{slot}", self.name).into(), holder, &[]),
         };
-        let leases = semaphore.holders.iter().map(lease).collect();
-        Self { occupancy: Occupancy::Slots, leases, ..self }
+        let (reservations, leases) =
+            semaphore.holders.iter().map(lease).partition(|lease| lease.holder.waiting);
+        Self { occupancy: Occupancy::Slots, leases, reservations, ..self }
+    }
+
+    /// Returns the word for a name that no lease holds, but that a new request would not get.
+    /// Returns `None` if the name is held or available.
+    pub fn obstacle(&self) -> Option<&'static str> {
+        match self.occupancy {
+            Occupancy::Free if self.subtree.is_some() => Some("blocked"),
+            Occupancy::Free if !self.reservations.is_empty() => Some("reserved"),
+            Occupancy::Free if self.subtree_waiter.is_some() => Some("blocked"),
+            _ => None,
+        }
     }
 
     /// States how many locks are held below a path such as `//a`. Returns `None` if there are none.
@@ -123,6 +150,11 @@ impl<'a> Lease<'a> {
             lines.push(lease_state(self.holder).to_owned());
         }
         lines
+    }
+
+    /// Returns whether the lease covers the subtree of an ancestor of `name`.
+    pub fn is_above(&self, name: &str) -> bool {
+        name.strip_prefix(&*self.name).is_some_and(|rest| rest.starts_with('/'))
     }
 
     /// Returns lines with the lease's age, proxy, client address, last renewal and reason. Returns

@@ -7,7 +7,7 @@ use super::counts::lock_count_summary;
 /// The locks of an overview, divided so that finished jobs do not hide a stuck one.
 #[derive(Debug)]
 pub struct LockTables {
-    /// The locks that have a holder, oldest first.
+    /// The locks that have a holder, oldest first, and then the names that waiters have reserved.
     pub leases: Vec<HeldLock>,
     /// The locks that only a hold keeps locked, oldest first.
     pub holds: Vec<HeldLock>,
@@ -27,6 +27,7 @@ impl LockTables {
             let table = if lock.hold_left.is_some() { &mut holds } else { &mut leases };
             table.push(lock.clone());
         }
+        leases.sort_by_key(|lock| lock.waiting);
         Self { leases, holds }
     }
 

@@ -24,6 +24,10 @@ fn two_names(name: &str, other: &str, owner: &str) -> AcquireRequest {
     AcquireRequest { more_names, mode: LockMode::All.into(), ..lease(name, owner) }
 }
 
+fn subtree(name: &str, owner: &str) -> AcquireRequest {
+    AcquireRequest { subtree: true, mode: LockMode::All.into(), ..lease(name, owner) }
+}
+
 fn long_hold(name: &str, owner: &str) -> AcquireRequest {
     AcquireRequest { hold_for: seconds(7_200), mode: LockMode::Hold.into(), ..lease(name, owner) }
 }
@@ -68,6 +72,9 @@ async fn assert_agrees_with_get(proxy: &Proxy, name: &str, flags: &[&str], sign:
         if let Some(waiter) = line.strip_prefix("waits: ") {
             assert_contains(&text, &["Wait queue", waiter.split(' ').next().unwrap()]);
         }
+        if let Some(waiter) = line.strip_prefix("waiting: ") {
+            assert_contains(&text, &[&format!("{} is waiting", waiter.split(' ').next().unwrap())]);
+        }
     }
     text
 }
@@ -78,11 +85,6 @@ async fn the_page_agrees_with_get_about_every_lock_type() {
     let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
 
-    let subtree = |name, owner| AcquireRequest {
-        subtree: true,
-        mode: LockMode::All.into(),
-        ..lease(name, owner)
-    };
     for request in [
         lease("exclusive", "ann"),
         lease("revoked", "ann"),
@@ -144,6 +146,123 @@ async fn the_page_agrees_with_get_about_every_lock_type() {
         let queue = name.strip_suffix("/7").unwrap_or(name);
         wait_for_page(proxy, &page_url("/lock", queue), "Wait queue").await;
         assert_agrees_with_get(proxy, name, flags, sign).await;
+    }
+}
+
+#[tokio::test]
+async fn both_proxies_show_every_type_of_waiter_as_waiting() {
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let other = cluster.proxy().start().await;
+    let mut client = proxy.client().await;
+
+    let pool = |owner| AcquireRequest { slots: 2, ..lease("pool", owner) };
+    let last = granted(&mut client, lease("last", "ann")).await.lock_id;
+    let outer = granted(&mut client, lease("outer", "nested")).await.lock_id;
+    for request in [
+        subtree("//w/eu", "ann"),
+        lease("//shop/eu/7", "ann"),
+        lease("plain", "ann"),
+        lease("//zone/1", "ann"),
+        reader("cfg", "ann"),
+        pool("ann"),
+        pool("ann"),
+    ] {
+        granted(&mut client, request).await;
+    }
+
+    let mut waiters = tokio::task::JoinSet::new();
+    for request in [
+        lease("//w/eu/7", "picker"),
+        reader("//w/eu/8", "auditor"),
+        subtree("//shop/eu", "mover"),
+        two_names("first", "last", "pair"),
+        AcquireRequest { more_names: vec!["//zone".to_owned()], ..subtree("//depot", "both") },
+        AcquireRequest { while_holding: vec![outer], ..lease("plain", "nested") },
+        reader("plain", "viewer"),
+        lease("cfg", "editor"),
+        pool("third"),
+    ] {
+        let mut client = client.clone();
+        waiters.spawn(async move {
+            client.acquire(AcquireRequest { wait: seconds(200), ..request }).await
+        });
+    }
+
+    let cases: [(&str, &[&str], &str, &str); 14] = [
+        ("//w/eu/7", &[], "blocked", "picker is waiting for //w/eu, and has only reserved this"),
+        ("//w/eu/8", &[], "blocked", "auditor is waiting for //w/eu"),
+        ("//w/eu", &[], "held", "picker"),
+        ("//shop/eu", &[], "reserved", "mover is waiting for the subtree of //shop/eu"),
+        ("//shop", &[], "reserved", "mover is waiting for //shop/eu"),
+        ("//shop/eu/8", &[], "blocked", "New requests for this name wait behind it."),
+        ("//shop/eu/7", &[], "held", "mover is waiting for the subtree of //shop/eu"),
+        ("//depot/1", &[], "reserved", "has only reserved //depot and its subtree"),
+        ("first", &[], "reserved", "pair is waiting for last"),
+        ("last", &[], "held", "pair"),
+        ("outer", &[], "held", "Held by nested"),
+        ("plain", &[], "held", "viewer"),
+        ("cfg", &[], "shared", "editor"),
+        ("pool", &["--slots", "2"], "semaphore", "third"),
+    ];
+    for proxy in [&proxy, &other] {
+        wait_for_page(proxy, "/", "9 clients waiting in total").await;
+        for (name, flags, sign, expected) in cases {
+            let text = assert_agrees_with_get(proxy, name, flags, sign).await;
+            assert_contains(&text, &[expected]);
+            if ["blocked", "reserved"].contains(&sign) {
+                assert!(!text.contains("Held by") && !text.contains("revoke"), "{text}");
+                assert!(run(proxy, &["get", name]).stdout.starts_with(sign), "{name}");
+            }
+        }
+
+        let mut client = proxy.client().await;
+        assert_eq!(get(&mut client, "//w").await.leases_below, 0, "only waiters are below");
+        let first: Value =
+            serde_json::from_str(&run(proxy, &["get", "first", "-o", "json"]).stdout).unwrap();
+        assert!(first["waiting"] == true && first["waits_for"] == "last", "{first}");
+        assert!(first["outcome"] == "held" && first["fencing_token"].is_null(), "{first}");
+
+        let listed = run(proxy, &["list"]).stdout;
+        assert_contains(&listed, &["pair (waiting)", "picker (waiting)", "mover (waiting)"]);
+        assert!(!listed.contains("nested (waiting)"), "{listed}");
+        wait_for_page(proxy, "/locks", "<bdi>pair</bdi></a> (waiting)").await;
+    }
+
+    release(&mut client, &last).await;
+    for proxy in [&proxy, &other] {
+        wait_for_page(proxy, "/lock?name=first", ">held</span></h1>").await;
+    }
+}
+
+#[tokio::test]
+async fn a_blocking_waiter_reveals_no_hidden_name() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("viewer", "see = [\"//a/*\", \"first\"]\n[anybody]\nlock = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+
+    let mut waiters = tokio::task::JoinSet::new();
+    for (held, request) in
+        [("//a/7", subtree("//a", "secret")), ("secret", two_names("first", "secret", "pair"))]
+    {
+        granted(&mut client, lease(held, "ann")).await;
+        let mut client = client.clone();
+        waiters.spawn(async move {
+            client.acquire(AcquireRequest { wait: seconds(200), ..request }).await
+        });
+    }
+
+    for (name, sign) in [("//a/8", "blocked"), ("first", "reserved")] {
+        let output = until(sign, async || {
+            let output = access.run_as(&proxy, "viewer", &["get", name]).stdout;
+            output.starts_with(sign).then_some(output)
+        })
+        .await;
+        let path = page_url("/lock.json", name);
+        let json = http_request(&proxy, "GET", &path, &basic_auth("viewer"), &[]).await;
+        assert!(json.status == 200 && !json.body.contains("secret"), "{}", json.body);
+        assert_contains(&stable_words(&output), &["that you may not see"]);
     }
 }
 
@@ -232,9 +351,7 @@ async fn a_revocation_ends_only_the_chosen_lease() {
     assert!(!only_form("job").await.body.contains("was granted"));
 
     // The only reader of the parent is the subtree lock.
-    let mode = LockMode::All.into();
-    let subtree = AcquireRequest { subtree: true, mode, ..lease("//a/b", "mover") };
-    let lock_id = granted(&mut client, subtree).await.lock_id;
+    let lock_id = granted(&mut client, subtree("//a/b", "mover")).await.lock_id;
     // The nodes store the age of a parent's lease only from its first renewal.
     assert_contains(&only_form("//a").await.body, &["names that this page cannot list"]);
     client.renew(RenewRequest { lock_id, ttl: seconds(240), ..<_>::default() }).await.unwrap();

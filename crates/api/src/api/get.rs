@@ -25,11 +25,13 @@ impl Api {
             context.authorizer.may(Permission::See, name.as_str())?;
             let slots = convert::slots(message.slots, &name)?;
 
-            let (response, outcome) = if slots > 1 {
+            let (mut response, outcome) = if slots > 1 {
                 self.get_semaphore(&name, slots, &context.authorizer).await?
             } else {
                 self.get_lock(&name, &context.authorizer).await?
             };
+            let visibility = context.authorizer.visibility();
+            self.add_blocking_waiters(&name, &mut response, visibility.as_deref()).await?;
             Ok((self.add_holder_metadata(&name, response).await, outcome))
         };
         self.serve(Rpc::Get, LimitedResource::Requests, &context, pin!(work)).await

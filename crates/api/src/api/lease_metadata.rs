@@ -17,15 +17,7 @@ impl Api {
         name: &LockName,
         mut response: proto::GetResponse,
     ) -> proto::GetResponse {
-        let held = if let Some(get_response::State::Held(held)) = &mut response.state {
-            Some(held)
-        } else {
-            None
-        };
-        let tree = response.tree.as_mut().and_then(|tree| tree.holder.as_mut());
-        let mut holders: Vec<&mut proto::Holder> =
-            held.into_iter().chain(&mut response.holders).chain(tree).collect();
-
+        let mut holders = all_holders(&mut response);
         let leases: Vec<_> =
             holders.iter().map(|holder| (name.clone(), parse_lease_id(&holder.lease))).collect();
         let remaining: Vec<_> = holders
@@ -92,6 +84,17 @@ impl Api {
     ) -> Option<prost_types::Duration> {
         hold_left.map(|left| proto_duration(self.router.expiry_of(proto::duration(Some(left)))))
     }
+}
+
+/// Returns every holder that a `Get` response describes.
+pub(super) fn all_holders(response: &mut proto::GetResponse) -> Vec<&mut proto::Holder> {
+    let held = if let Some(get_response::State::Held(held)) = &mut response.state {
+        Some(held)
+    } else {
+        None
+    };
+    let tree = response.tree.as_mut().and_then(|tree| tree.holder.as_mut());
+    held.into_iter().chain(&mut response.holders).chain(tree).collect()
 }
 
 /// Splits a lease's stored `peer` field into the client's address and identity.

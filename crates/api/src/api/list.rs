@@ -43,6 +43,7 @@ impl Api {
                 }
             };
 
+            self.mark_reservations(&mut response.locks).await;
             self.add_lock_metadata(&mut response.locks).await;
             Ok((response, RequestOutcome::Ok))
         };

@@ -93,7 +93,7 @@ fn is_listed(name: &LockName, prefix: &str, visibility: Option<&PermissionSet>) 
 
 /// Returns whether a caller with the permissions `visibility` may view the lock `name`. `None`
 /// means that the caller may view all locks.
-fn is_visible(name: &str, visibility: Option<&PermissionSet>) -> bool {
+pub(super) fn is_visible(name: &str, visibility: Option<&PermissionSet>) -> bool {
     visibility.is_none_or(|permissions| permissions.allow(Permission::See, name))
 }
 
@@ -131,7 +131,7 @@ fn merge_queues(
     queues
 }
 
-fn proto_waiter(
+pub(super) fn proto_waiter(
     proxy: &str,
     waiter: &ReportedWaiter,
     visibility: Option<&PermissionSet>,

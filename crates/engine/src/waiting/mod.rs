@@ -7,6 +7,7 @@
 
 pub mod backoff;
 pub mod deadlock;
+pub mod reservations;
 pub mod semaphore_slot_cache;
 pub mod split_wait;
 pub mod standing;

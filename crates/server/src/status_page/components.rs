@@ -118,7 +118,9 @@ fn held_lock_row(held: &HeldLock) -> Html {
             td {
                 (lock(&held.name))
                 small {
-                    (owner(&held.owner)) (other_holders(held.holders as usize))
+                    (owner(&held.owner))
+                    @if held.waiting { " (waiting)" }
+                    (other_holders(held.holders as usize))
                     @if let Some(hold) = hold { ", " (hold) }
                     (reason(&held.reason))
                 }
@@ -126,7 +128,9 @@ fn held_lock_row(held: &HeldLock) -> Html {
                 @if held.revoked { small { "revoked" } }
                 @if held.waiters > 0 { small { (count(held.waiters.into(), "client")) " waiting" } }
             }
-            td.number { (format_proto_duration(held.held_for)) }
+            td.number {
+                @if held.waiting { "reserved" } @else { (format_proto_duration(held.held_for)) }
+            }
             td.number { @if is_marker { "period done" } @else { (left) } }
         }
     }

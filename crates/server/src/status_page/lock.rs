@@ -92,7 +92,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         .all(|lease| lease.hold_left.is_some() || lease.holder.reason.starts_with(RUN_REASON));
     let related = OptionFuture::from(may_be_job.then(|| related_locks(request, &lock))).await;
     let marker = finished_period(name, &state);
-    let is_free = lock.occupancy == Occupancy::Free && lock.subtree.is_none();
+    let is_free = lock.occupancy == Occupancy::Free && lock.obstacle().is_none();
     let is_unknown = is_free && matches!(slots, Some(Err(_)));
     let may_be_blocked = is_free && has_hidden_parent(request, name);
     let (class, sign) = match marker {
@@ -110,6 +110,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         } @else if !is_unknown {
             (summary(&lock))
             @for it in lock.leases.iter().chain(&lock.subtree) { (holder(request, &lock, it)) }
+            (wait_queues::blocking_waiters(&lock))
         }
         @if may_be_blocked {
             p.soft { "You may not see one of its parents, where a subtree lock would block it." }
@@ -147,8 +148,10 @@ fn has_hidden_parent(request: &PageRequest, name: &str) -> bool {
 
 /// Returns the CSS class and the word for the state of a lock.
 fn sign(lock: &LockDescription<'_>) -> (&'static str, &'static str) {
+    if let Some(word) = lock.obstacle() {
+        return ("fair-text", word);
+    }
     match lock.occupancy {
-        _ if lock.subtree.is_some() => ("fair-text", "blocked"),
         Occupancy::Free => ("soft", "free"),
         Occupancy::Exclusive if lock.leases[0].holder.revoked => ("fair-text", "revoked"),
         Occupancy::Exclusive => ("good-text", "held"),
@@ -172,8 +175,8 @@ fn summary(lock: &LockDescription<'_>) -> Html {
                 }
             },
             Occupancy::Slots => p {
-                (count(leases, "slot")) " taken. The number of slots is not stored, because each "
-                "request states it."
+                (count(leases + lock.reservations.len() as u64, "slot")) " taken. The number of "
+                "slots is not stored, because each request states it."
             },
             Occupancy::Free | Occupancy::Exclusive => {},
         }
@@ -195,7 +198,7 @@ fn finished_period(name: &str, state: &GetResponse) -> Option<Html> {
 
 /// Renders one lease, with the way to end it.
 fn holder(request: &PageRequest, lock: &LockDescription<'_>, lease: &Lease<'_>) -> Html {
-    let is_blocker = lock.subtree.as_ref().is_some_and(|subtree| subtree.name == lease.name);
+    let is_blocker = lease.is_above(lock.name);
     html! {
         section.lease {
             p {

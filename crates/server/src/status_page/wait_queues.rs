@@ -12,7 +12,9 @@ use redlockd_format::lock::LockDescription;
 use super::components::{MAX_TABLE_ROWS, failed_lookup, lock, owner, reason};
 use super::events::typical_hold_time;
 use super::request::{Lookup, PageRequest};
-use crate::proto::{self, Deadlock, GetResponse, HeldLock, ListWaitsResponse, Waiter, WaitingLine};
+use crate::proto::{
+    self, Deadlock, GetResponse, HeldLock, ListWaitsResponse, TreeWaiter, Waiter, WaitingLine,
+};
 
 /// Waiting time after which the status page always reports a lock's wait queue as slow.
 const ALWAYS_REPORTED_WAIT: Duration = Duration::from_secs(60);
@@ -122,6 +124,7 @@ fn slow_queue_row(SlowQueue { queue, state, typical_hold }: &SlowQueue<'_>) -> H
     let description = state.as_ref().map(|state| LockDescription::new(&queue.name, state));
     let leases = description.iter().flat_map(|it| it.leases.iter().chain(&it.subtree));
     let holders = leases.clone().count();
+    let reservation = description.iter().find_map(|it| it.reservations.first());
     let oldest = leases.map(|lease| lease.holder).max_by_key(|holder| from_proto(holder.held_for));
 
     html! {
@@ -140,6 +143,8 @@ fn slow_queue_row(SlowQueue { queue, state, typical_hold }: &SlowQueue<'_>) -> H
                             ", last renewed " (format_duration(ago)) " ago"
                         }
                         (reason(&holder.reason))
+                    } @else if let Some(it) = reservation {
+                        "Reserved by " (owner(&it.holder.owner)) ", which is waiting too."
                     }
                 }
                 @if let Err(failure) = state { (failed_lookup("the holder", failure)) }
@@ -179,6 +184,37 @@ pub(super) fn queue_table(waits: &Lookup<ListWaitsResponse>) -> Html {
                     }
                 }
             },
+        }
+    }
+}
+
+/// Renders the waiters in other queues that block a lock. They have no lease to revoke.
+pub(super) fn blocking_waiters(description: &LockDescription<'_>) -> Html {
+    html! {
+        @for reservation in &description.reservations {
+            @let (name, holder) = (&*reservation.name, reservation.holder);
+            p {
+                (owner(&holder.owner)) " is waiting for "
+                @match &*holder.waits_for {
+                    "" => "a name that you may not see",
+                    awaited if awaited == name => { "the subtree of " (lock(awaited)) },
+                    awaited => (lock(awaited)),
+                }
+                ", and has only reserved "
+                @if name == description.name { "this name" } @else { (lock(name)) }
+                @if reservation.is_above(description.name) { " and its subtree" }
+                "."
+            }
+        }
+        @if let Some(TreeWaiter { name, waiter }) = description.subtree_waiter {
+            p {
+                @if let Some(waiter) = waiter {
+                    (owner(&waiter.owner)) " is waiting for the subtree of " (lock(name))
+                } @else {
+                    "A client is waiting for the subtree of a parent that you may not see"
+                }
+                ". New requests for this name wait behind it."
+            }
         }
     }
 }
