@@ -378,6 +378,10 @@ async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
         let owner = ["ann@web-1:1000", "ann@web-1:1001", "bob@web-1:1000"][number % 3];
         granted(&mut client, lease(&format!("orders/{number}"), owner)).await;
     }
+    for (name, owner) in [("x", "bob@web-1:7"), ("y", "ann@web-1:1001")] {
+        granted(&mut client, reader(name, owner)).await;
+        granted(&mut client, reader(name, "bob@web-1:8")).await;
+    }
 
     let name = |lock: &Value| lock["name"].as_str().unwrap().to_owned();
     let listed = |owner: &str| {
@@ -395,8 +399,10 @@ async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
         while names.is_empty() || !token.is_empty() {
             let path = format!("/locks.json?owner={owner}&page_token={token}");
             let page = get_page(proxy, &path).await.json();
-            names.extend(page["first"].as_array().unwrap().iter().map(name));
+            let locks = page["first"].as_array().unwrap();
+            names.extend(locks.iter().map(name));
             token = page["next_page_token"].as_str().unwrap().to_owned();
+            assert!(token.is_empty() || locks.len() == 100, "a page has {} locks", locks.len());
         }
         assert_eq!(names, expected, "{owner}");
 

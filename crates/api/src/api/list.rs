@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use redlockd_engine::inspection::listing_progress::ListingPosition;
+use redlockd_engine::inspection::lock_listing::OwnerFilter;
 use redlockd_redis::metrics::{RequestOutcome, Rpc};
 
 use super::error::ApiError;
@@ -15,12 +16,32 @@ impl Api {
     /// Handles `List`: returns one page of the held locks that the caller may see.
     pub async fn list(
         &self,
+        message: proto::ListRequest,
+        context: RequestContext,
+    ) -> Result<proto::ListResponse, ApiError> {
+        self.list_page(message, context, |owner| owner).await
+    }
+
+    /// Lists like [`Self::list`], but matches the owner like `Overview`: a label without a process
+    /// ID also matches each of its processes.
+    pub async fn list_all_processes(
+        &self,
+        message: proto::ListRequest,
+        context: RequestContext,
+    ) -> Result<proto::ListResponse, ApiError> {
+        self.list_page(message, context, OwnerFilter::with_any_process).await
+    }
+
+    async fn list_page(
+        &self,
         mut message: proto::ListRequest,
         context: RequestContext,
+        owner_filter: fn(OwnerFilter) -> OwnerFilter,
     ) -> Result<proto::ListResponse, ApiError> {
         let work = async {
             let position = take_unordered_position(&mut message)?;
             let mut page = convert::page(&message)?;
+            page.owner = page.owner.map(owner_filter);
             let host = convert::host(&message.host)?;
             context.authorizer.may_see_below(page.prefix.as_str())?;
             page.seen_by = context.authorizer.visibility();

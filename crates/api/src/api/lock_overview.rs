@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use redlock_types::owner::is_on_host;
 use redlockd_engine::admission::permissions::Permission;
+use redlockd_engine::inspection::lock_listing::OwnerFilter;
 use redlockd_engine::inspection::lock_summary::LockFilter;
 use redlockd_engine::lease::OwnerLabel;
 use redlockd_redis::metrics::{RequestOutcome, Rpc};
@@ -93,7 +94,7 @@ impl Api {
     ) -> Result<OverviewFilter, ApiError> {
         let prefix = convert::prefix(&message.prefix)?;
         authorizer.may_see_below(prefix.as_str())?;
-        let owner = convert::owner(&message.owner)?.map(|owner| owner.as_str().to_owned());
+        let owner = convert::owner(&message.owner)?.map(OwnerFilter::AnyProcess);
         let host = convert::host(&message.host)?.map(str::to_ascii_lowercase);
         Ok(OverviewFilter {
             filter: LockFilter { prefix, owner, seen_by: authorizer.visibility() },

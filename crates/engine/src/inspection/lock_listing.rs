@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use redlock_types::owner::{is_on_host, is_owner};
+use redlock_types::owner::{is_on_host, is_owner, owner_without_pid};
 
 use crate::admission::permissions::{Permission, PermissionSet};
 use crate::lease::resync_guard::is_guard;
@@ -29,8 +29,35 @@ pub struct LockPageQuery {
     ///
     /// Hidden locks are removed before the page is cut, so that a page token never reveals one.
     pub seen_by: Option<Arc<PermissionSet>>,
-    /// The owner label that locks must have. `None` matches any owner.
-    pub owner: Option<OwnerLabel>,
+    /// The owner that locks must have. `None` matches any owner.
+    pub owner: Option<OwnerFilter>,
+}
+
+/// A condition on the owner label of a holder. A drop-in's token hash is optional.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OwnerFilter {
+    /// Only this label matches.
+    Label(OwnerLabel),
+    /// This label matches, also with any `:pid` suffix.
+    AnyProcess(OwnerLabel),
+}
+
+impl OwnerFilter {
+    /// Extends the filter to every process of its owner.
+    #[must_use]
+    pub fn with_any_process(self) -> Self {
+        let (Self::Label(owner) | Self::AnyProcess(owner)) = self;
+        Self::AnyProcess(owner)
+    }
+
+    pub(super) fn matches(&self, label: &str) -> bool {
+        match self {
+            Self::Label(owner) => is_owner(label, owner.as_str()),
+            Self::AnyProcess(owner) => {
+                is_owner(label, owner.as_str()) || owner_without_pid(label) == owner.as_str()
+            }
+        }
+    }
 }
 
 /// One node's copy of a lock, as found while listing locks.
@@ -66,7 +93,7 @@ impl NodeLockCopy {
 pub struct NodeLockPage {
     after: Option<LockName>,
     seen_by: Option<Arc<PermissionSet>>,
-    owner: Option<OwnerLabel>,
+    owner: Option<OwnerFilter>,
     host: Option<Arc<str>>,
     max_len: usize,
     found: BTreeMap<LockName, NodeLockCopy>,
@@ -126,7 +153,7 @@ impl NodeLockPage {
         }
 
         let Some(label) = LockValue::public_label(value) else { return false };
-        self.owner.as_ref().is_none_or(|owner| is_owner(label.as_str(), owner.as_str()))
+        self.owner.as_ref().is_none_or(|owner| owner.matches(label.as_str()))
             && self.host.as_ref().is_none_or(|host| is_on_host(label.as_str(), host))
     }
 
@@ -516,7 +543,7 @@ mod tests {
         let lease = |owner| LockValue::new(7, None, OwnerLabel::new(owner).unwrap().as_ref());
         let (wanted, other) = (lease("app@web-1:1"), lease("app@web-2:2"));
         let by_owner = NodeLockPage::new(&LockPageQuery {
-            owner: OwnerLabel::new("app@web-1:1").unwrap(),
+            owner: OwnerLabel::new("app@web-1:1").unwrap().map(OwnerFilter::Label),
             ..spec(None, 5)
         });
         for mut page in [by_owner, NodeLockPage::new(&spec(None, 5)).on_host(Some("web-1"))] {
@@ -537,8 +564,10 @@ mod tests {
         let lease = LockValue::new(7, None, owner.as_ref());
         let list = |values: [Option<&str>; 3], owner: &Option<OwnerLabel>| {
             let pages = values.map(|value| {
-                let mut page =
-                    NodeLockPage::new(&LockPageQuery { owner: owner.clone(), ..spec(None, 5) });
+                let mut page = NodeLockPage::new(&LockPageQuery {
+                    owner: owner.clone().map(OwnerFilter::Label),
+                    ..spec(None, 5)
+                });
                 page.put(
                     "a",
                     StoredLock {

@@ -7,9 +7,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use redlock_types::owner::{is_drop_in, is_owner, owner_without_pid};
+use redlock_types::owner::{is_drop_in, owner_without_pid};
 
-use super::lock_listing::LockListingEntry;
+use super::lock_listing::{LockListingEntry, OwnerFilter};
 use crate::admission::permissions::{Permission, PermissionSet};
 use crate::lease::identity::is_minimum_hold;
 use crate::lease::{LockName, NamePrefix, OwnerLabel};
@@ -29,9 +29,8 @@ const MAX_OWNERS: usize = 4_096;
 pub struct LockFilter {
     /// The prefix that lock names must have.
     pub prefix: NamePrefix,
-    /// The owner label that locks must have. One without a `:pid` suffix matches all of that
-    /// owner's processes. `None` matches any owner.
-    pub owner: Option<String>,
+    /// The owner that locks must have. `None` matches any owner.
+    pub owner: Option<OwnerFilter>,
     /// The permissions of the caller, which hide the locks that it may not see. `None` hides
     /// nothing.
     pub seen_by: Option<Arc<PermissionSet>>,
@@ -40,9 +39,8 @@ pub struct LockFilter {
 impl LockFilter {
     /// Returns whether the lock `name`, held under the owner label `label`, passes the filter.
     pub fn matches(&self, name: &str, label: &str) -> bool {
-        let has_owner = |owner| is_owner(label, owner) || owner_without_pid(label) == owner;
         name.starts_with(self.prefix.as_str())
-            && self.owner.as_deref().is_none_or(has_owner)
+            && self.owner.as_ref().is_none_or(|owner| owner.matches(label))
             && self
                 .seen_by
                 .as_ref()
@@ -258,13 +256,14 @@ mod tests {
                 .map(|held| held.name.as_str().to_owned())
                 .collect::<Vec<_>>()
         };
+        let owner = |label| OwnerLabel::new(label).unwrap().map(OwnerFilter::AnyProcess);
         assert_eq!(names(view("")), ["bills/1", "orders/1", "orders/2", "secret"]);
         assert_eq!(names(view("orders/")), ["orders/1", "orders/2"]);
         assert_eq!(
-            names(LockFilter { owner: Some("a@m".to_owned()), ..view("") }),
+            names(LockFilter { owner: owner("a@m"), ..view("") }),
             ["bills/1", "orders/1", "secret"]
         );
-        assert_eq!(names(LockFilter { owner: Some("a@m:2".to_owned()), ..view("") }), ["bills/1"]);
+        assert_eq!(names(LockFilter { owner: owner("a@m:2"), ..view("") }), ["bills/1"]);
         let see = NamePatterns::new(vec!["orders/*".to_owned(), "bills/*".to_owned()]).unwrap();
         let seen_by = Some(Arc::new(PermissionSet { see, ..PermissionSet::default() }));
         let restricted = LockFilter { seen_by, ..view("") };

@@ -111,22 +111,9 @@ async fn fetch(
     }
 
     let OverviewRequest { prefix, owner, host, .. } = view;
-    let mut list = ListRequest { prefix, owner, host, page_token: token.into(), ..<_>::default() };
-    // `List` matches only whole labels, so it selects a group of processes by their host.
-    if filter.has_owner_group() {
-        list.owner.clear();
-        if list.host.is_empty() {
-            list.host = filter.owner.rsplit('@').next().unwrap_or_default().to_owned();
-        }
-    }
-    let page = request.api.list(list, request.context()).await?;
-
+    let list = ListRequest { prefix, owner, host, page_token: token.into(), ..<_>::default() };
+    let page = request.api.list_all_processes(list, request.context()).await?;
     overview.first = page.locks;
-    if filter.has_owner_group() {
-        // The entry of a shared lock describes only one of its readers on that host.
-        let is_match = |owner: &str| owner_without_pid(owner) == filter.owner;
-        overview.first.retain(|lock| is_match(&lock.owner) || lock.holders > 1);
-    }
     Ok((overview, page.next_page_token))
 }
 
