@@ -420,6 +420,30 @@ async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
 }
 
 #[tokio::test]
+async fn a_shared_lock_is_ranked_by_its_oldest_holder() {
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+
+    // The scan reads a lock with many holders separately.
+    for (name, newer_readers) in [("few", 1), ("many", 30)] {
+        granted(&mut client, AcquireRequest { ttl: seconds(120), ..reader(name, "stuck") }).await;
+        for _ in 0..newer_readers {
+            // Without a reason, the nodes store no age until the first renewal.
+            granted(&mut client, AcquireRequest { reason: String::new(), ..reader(name, "newer") })
+                .await;
+        }
+    }
+
+    let longest = until("both locks to be ranked", async || {
+        let page = get_page(proxy, "/index.json").await.json();
+        page["overview"]["longest_held"].as_array().filter(|locks| locks.len() == 2).cloned()
+    })
+    .await;
+    assert!(longest.iter().all(|lock| lock["owner"] == "stuck"), "{longest:?}");
+}
+
+#[tokio::test]
 async fn a_failed_lookup_is_not_shown_as_an_empty_result() {
     let cluster = Deployment::nodes(1).patient().bootstrap().await;
     let access = AccessFixture::new();

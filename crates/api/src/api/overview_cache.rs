@@ -213,10 +213,6 @@ impl ScanConsumer for OverviewCache {
         self.state().views.iter().any(|cached| cached.builder.needs_all_nodes())
     }
 
-    fn needs_all_holders(&self) -> bool {
-        self.state().views.iter().any(|cached| cached.builder.needs_all_holders())
-    }
-
     fn is_urgent(&self) -> bool {
         self.state().views.iter().any(|cached| cached.complete.is_none())
     }

@@ -38,10 +38,6 @@ impl<C: ScanConsumer> ScanConsumer for MovedLockFilter<'_, C> {
         self.consumer.needs_all_nodes()
     }
 
-    fn needs_all_holders(&self) -> bool {
-        self.consumer.needs_all_holders()
-    }
-
     fn is_urgent(&self) -> bool {
         self.consumer.is_urgent()
     }

@@ -78,7 +78,8 @@ impl ScannedLock {
 pub struct LockSummary {
     view: LockFilter,
     locks: u64,
-    first: BTreeMap<LockName, LockListingEntry>,
+    /// The first locks by name, each with the time of its grant if that is known.
+    first: BTreeMap<LockName, (Option<u64>, LockListingEntry)>,
     /// The longest-held locks, ordered by the time of their grant.
     longest: BTreeMap<(u64, LockName), LockListingEntry>,
     /// The oldest locks whose lease was released. They last for days, and would fill `longest`.
@@ -121,7 +122,7 @@ impl LockSummary {
         self.locks += 1;
         self.count_owner(owner_without_pid(label));
         insert_bounded(&mut self.first, MAX_FIRST_LOCKS, name.clone(), || {
-            row.listing_entry(value, asked_ms)
+            (*since_ms, row.listing_entry(value, asked_ms))
         });
 
         if let Some(since_ms) = since_ms {
@@ -130,6 +131,38 @@ impl LockSummary {
             let key = (*since_ms, name.clone());
             insert_bounded(oldest, MAX_OLDEST_LOCKS, key, || row.listing_entry(value, asked_ms));
         }
+    }
+
+    /// Adds another matching holder of a shared lock that was already [`put`](Self::put).
+    ///
+    /// The summary describes the lock by its oldest holder. If no holder's age is known, it uses the
+    /// one that expires last.
+    pub(super) fn put_further_holder(&mut self, row: &ScannedLock, asked_ms: u64) {
+        let ScannedLock { name, stored, since_ms } = row;
+        let Some(value) = &stored.value else { return };
+        if stored.shared_holders < 2 || is_minimum_hold(value) {
+            return;
+        }
+
+        let holder = row.listing_entry(value, asked_ms);
+        let rank = |since_ms: Option<u64>, entry: &LockListingEntry| {
+            (since_ms.unwrap_or(u64::MAX), Reverse(entry.ends_ms))
+        };
+        if let Some(known) = self.first.get_mut(name)
+            && rank(*since_ms, &holder) < rank(known.0, &known.1)
+        {
+            *known = (*since_ms, holder.clone());
+        }
+
+        let Some(since_ms) = *since_ms else { return };
+        if self.longest.keys().any(|(known_ms, known)| known == name && *known_ms <= since_ms) {
+            return;
+        }
+        for ranking in [&mut self.longest, &mut self.oldest_holds] {
+            ranking.retain(|(_, known), _| known != name);
+        }
+        let key = (since_ms, name.clone());
+        insert_bounded(&mut self.longest, MAX_OLDEST_LOCKS, key, || holder);
     }
 
     /// Increments the lock count of `owner`.
@@ -157,7 +190,7 @@ impl LockSummary {
 
     /// Returns the first matching locks in name order.
     pub fn first(&self) -> impl Iterator<Item = &LockListingEntry> {
-        self.first.values()
+        self.first.values().map(|(_, entry)| entry)
     }
 
     /// Returns the longest-held locks whose lease was not released, oldest first.
@@ -182,11 +215,11 @@ impl LockSummary {
 }
 
 /// Inserts an entry, and keeps only the `most` entries with the lowest keys.
-fn insert_bounded<K: Ord>(
-    all: &mut BTreeMap<K, LockListingEntry>,
+fn insert_bounded<K: Ord, V>(
+    all: &mut BTreeMap<K, V>,
     most: usize,
     key: K,
-    listed: impl Fn() -> LockListingEntry,
+    listed: impl FnOnce() -> V,
 ) {
     if all.len() == most && all.last_key_value().is_some_and(|(last, _)| key > *last) {
         return;

@@ -50,14 +50,22 @@ impl LockSummaryBuilder {
             return;
         }
 
-        if is_first_node && self.last_name.as_ref() != Some(&row.name) {
-            self.last_name = Some(row.name.clone());
-            self.first_node.put(row, asked_ms);
+        if is_first_node {
+            if self.last_name.as_ref() == Some(&row.name) {
+                self.first_node.put_further_holder(row, asked_ms);
+            } else {
+                self.last_name = Some(row.name.clone());
+                self.first_node.put(row, asked_ms);
+            }
         }
 
-        let hasher = BuildHasherDefault::<DefaultHasher>::default();
-        if self.needs_all_nodes() && self.merged_names.insert(hasher.hash_one(row.name.as_str())) {
-            self.merged.put(row, asked_ms);
+        if self.needs_all_nodes() {
+            let hasher = BuildHasherDefault::<DefaultHasher>::default();
+            if self.merged_names.insert(hasher.hash_one(row.name.as_str())) {
+                self.merged.put(row, asked_ms);
+            } else {
+                self.merged.put_further_holder(row, asked_ms);
+            }
         }
     }
 
@@ -73,12 +81,6 @@ impl LockSummaryBuilder {
     /// merge, only the first node's scan is used.
     pub fn needs_all_nodes(&self) -> bool {
         self.merged_names.len() <= MAX_MERGED_LOCKS
-    }
-
-    /// Returns whether the filter depends on the holder, so that every holder of a shared lock must
-    /// be added.
-    pub fn needs_all_holders(&self) -> bool {
-        self.host.is_some() || self.first_node.view().owner.is_some()
     }
 
     /// Returns the summary of the locks found so far.
@@ -128,6 +130,30 @@ mod tests {
             survey.put(&row(name, owner), 0, is_first_node);
         }
         assert_eq!((survey.summary().locks(), survey.first_node.locks()), (2, 1));
+    }
+
+    #[test]
+    fn a_shared_lock_is_as_old_as_its_oldest_holder_in_any_order() {
+        let reader = |(owner, since_ms)| {
+            let row = row("shared", owner);
+            ScannedLock { since_ms, stored: StoredLock { shared_holders: 3, ..row.stored }, ..row }
+        };
+        let mut readers = [("stuck", Some(1)), ("newer", Some(9)), ("newest", None)].map(reader);
+
+        for _ in 0..readers.len() {
+            readers.rotate_left(1);
+            let mut survey = survey(None);
+            survey.put(&ScannedLock { since_ms: Some(5), ..row("z", "writer") }, 0, true);
+            readers.iter().for_each(|reader| survey.put(reader, 0, true));
+
+            for summary in [&survey.merged, &survey.first_node] {
+                let entries = summary.longest().chain(summary.first());
+                let owners = entries.map(|entry| LockValue::public_label(&entry.value).unwrap());
+                let owners = Vec::from_iter(owners.map(|owner| owner.as_str().to_owned()));
+                assert_eq!(owners, ["stuck", "writer", "stuck", "writer"]);
+                assert_eq!(summary.locks(), 2);
+            }
+        }
     }
 
     #[test]

@@ -18,6 +18,6 @@ pub const PREFIX: &str = "blocked:";
 pub const SHARED: &str = "00000000000000000000000000000000.blocked";
 
 /// Returns whether a stored value is a guard, which only blocks the key, rather than a real lease.
-pub(crate) fn is_guard(value: &[u8]) -> bool {
+pub fn is_guard(value: &[u8]) -> bool {
     value.starts_with(PREFIX.as_bytes()) || value == SHARED.as_bytes()
 }

@@ -7,6 +7,7 @@ use redlockd_engine::inspection::lock_listing::LockListingEntry;
 use redlockd_engine::inspection::lock_summary::ScannedLock;
 use redlockd_engine::lease::LockName;
 use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::lease::resync_guard::is_guard;
 use redlockd_engine::lease::validity::RequestTimeSpent;
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::quorum::vote_tally::{MembershipProof, ScanEligibility, VoteTally};
@@ -14,7 +15,7 @@ use redlockd_engine::voting::reply::{NodeErrorKind, StoredLock};
 use redlockd_redis::node::Key;
 use tokio::time::Instant;
 
-use super::listing::{ListedLock, MAX_STEP_BUSY_TIME};
+use super::listing::{ListedLock, MAX_STEP_BUSY_TIME, NodeLockScan};
 use crate::coordinator::Coordinator;
 
 /// The pause after each batch of a lock scan, as a multiple of the time that Redis spent on the
@@ -29,20 +30,22 @@ const IDLE_FACTOR: u32 = 19;
 /// node's time, and cover up to a million other keys.
 const MAX_URGENT_STEPS: usize = 1_000;
 
+/// The maximum number of holders of a shared lock that is read together with other locks.
+const MAX_HOLDERS_OF_SMALL_LOCK: u32 = 10;
+
+/// The number of small shared locks that one step reads.
+const SMALL_LOCKS_PER_STEP: usize = 50;
+
 /// The receiver of the locks that a background scan finds.
 ///
 /// It also supplies the scan's options. The scan rereads them before each batch.
 pub trait ScanConsumer {
     /// Receives locks from one node. `asked_ms` is when they were requested, in milliseconds after
-    /// the scan began.
+    /// the scan began. A shared lock has consecutive rows, one for each holder.
     fn add_rows(&self, rows: Vec<ScannedLock>, asked_ms: u64, is_first_node: bool);
 
     /// Returns whether to scan a quorum of the nodes instead of only the first.
     fn needs_all_nodes(&self) -> bool;
-
-    /// Returns whether to send a row for every holder of a shared lock. The rows of one lock are
-    /// consecutive.
-    fn needs_all_holders(&self) -> bool;
 
     /// Returns whether the scan should skip its pauses because a caller has no result yet.
     fn is_urgent(&self) -> bool;
@@ -109,26 +112,18 @@ impl Coordinator {
                 .saturating_sub(Duration::from_millis(asked_ms))
                 .min(MAX_STEP_BUSY_TIME);
 
-            let needs_holders = consumer.needs_all_holders();
-            let (shared, others) = step
-                .locks
-                .into_iter()
-                .partition::<Vec<_>, _>(|(_, stored)| needs_holders && stored.shared_holders > 1);
+            let (shared, others): (Vec<_>, Vec<_>) =
+                step.locks.into_iter().partition(|(_, stored)| stored.shared_holders > 1);
             consumer.add_rows(self.to_rows(node, others).await, asked_ms, is_first);
             let mut busy = scanned + (self.env.now() - received_at).min(MAX_STEP_BUSY_TIME);
 
-            for (key, last_holder) in shared {
-                let rows = self.to_rows(node, vec![(key.clone(), last_holder)]).await;
-                if rows.is_empty() {
-                    continue;
-                }
-                consumer.add_rows(rows, asked_ms, is_first);
-
-                let mut holders = scan.holders_of(key);
-                while let Some(step) = holders.next().await? {
-                    busy += (self.env.now() - step.metadata.sent).min(MAX_STEP_BUSY_TIME);
+            for mut holders in self.holder_scans(&scan, shared) {
+                while let Some(mut step) = holders.next().await? {
                     let asked_ms = step.sent_ms(started);
+                    step.locks.retain(|(_, it)| !it.value.as_deref().is_some_and(is_guard));
                     consumer.add_rows(self.to_rows(node, step.locks).await, asked_ms, is_first);
+                    // The holders and their metadata take one call each.
+                    busy += (self.env.now() - step.metadata.sent).min(2 * MAX_STEP_BUSY_TIME);
                 }
             }
 
@@ -144,13 +139,31 @@ impl Coordinator {
         Ok(vote)
     }
 
+    /// Returns the scans that read every holder of the `shared` locks that `scan` has found.
+    fn holder_scans<'a>(
+        &self,
+        scan: &NodeLockScan<'a>,
+        mut shared: Vec<(Key, StoredLock)>,
+    ) -> Vec<NodeLockScan<'a>> {
+        shared.retain(|(key, _)| self.lock_name(key).is_some());
+        let (small, large): (Vec<_>, Vec<_>) = shared
+            .into_iter()
+            .partition(|(_, stored)| stored.shared_holders <= MAX_HOLDERS_OF_SMALL_LOCK);
+
+        let small = Vec::from_iter(small.into_iter().map(|(key, _)| key));
+        let small = small.chunks(SMALL_LOCKS_PER_STEP).map(|keys| scan.holders_of_all(keys));
+        small.chain(large.into_iter().map(|(key, _)| scan.holders_of(key))).collect()
+    }
+
+    fn lock_name(&self, key: &str) -> Option<LockName> {
+        LockName::new(key.strip_prefix(&*self.settings.key_prefix)?).ok()
+    }
+
     /// Drops the keys that are not lock names, and reads the grant times of the others from `node`.
     async fn to_rows(&self, node: NodeIndex, keys: Vec<(Key, StoredLock)>) -> Vec<ScannedLock> {
         let mut rows = Vec::new();
         for (key, stored) in keys {
-            if let Some(name) = key.strip_prefix(&*self.settings.key_prefix)
-                && let Ok(name) = LockName::new(name)
-            {
+            if let Some(name) = self.lock_name(&key) {
                 rows.push(ScannedLock { name, stored, since_ms: None });
             }
         }

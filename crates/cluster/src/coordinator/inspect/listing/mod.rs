@@ -119,6 +119,8 @@ enum ScanTarget {
     Holders,
     /// These keys, in a single step.
     Keys(Vec<Key>),
+    /// Every holder of these shared locks, in a single step.
+    HoldersOfKeys(Vec<Key>),
 }
 
 /// A cursor-based scan over the locks on one node.
@@ -143,6 +145,12 @@ impl NodeLockScan<'_> {
             run_id: self.run_id.clone(),
             ..*self
         }
+    }
+
+    /// Starts a scan of the same node that reads all holders of the shared locks `keys` in one step.
+    pub(super) fn holders_of_all(&self, keys: &[Key]) -> Self {
+        let target = ScanTarget::HoldersOfKeys(keys.to_vec());
+        Self { target, ..self.holders_of(self.key.clone()) }
     }
 
     /// Restricts the scan to the given keys, which it reads in a single step.
@@ -195,6 +203,7 @@ impl NodeLockScan<'_> {
             ScanTarget::Prefix => Operation::Scan { key, from },
             ScanTarget::Holders => locks::scan_holders(key, from).into(),
             ScanTarget::Keys(keys) => locks::read_keys(key, keys).into(),
+            ScanTarget::HoldersOfKeys(keys) => locks::read_locks(key, keys).into(),
         };
         let mut step = self.coordinator.scan_step(self.node, op, self.retry_timeout).await?;
 
