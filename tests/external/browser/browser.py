@@ -39,6 +39,8 @@ class Browser:
             "--disable-background-networking",
             "--disable-component-update",
             "--disable-sync",
+            # A page that is restored from this cache has no load event.
+            "--disable-features=BackForwardCache",
             "--hide-scrollbars",
             "--force-color-profile=srgb",
             f"--host-resolver-rules=MAP {ELSEWHERE} 127.0.0.1",

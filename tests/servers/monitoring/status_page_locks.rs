@@ -337,6 +337,12 @@ async fn a_revocation_ends_only_the_chosen_lease() {
     assert_eq!(proxy.log().matches("a lock was revoked").count(), 1);
     assert!(is_held(&mut client, &healthy).await && !is_held(&mut client, &stuck).await);
 
+    // The browser's Back button loads the form again.
+    release(&mut client, &stuck).await;
+    let back = open(&format!("/revoke?name=cfg&lease={chosen}")).await;
+    assert_contains(&back.body, &["<h1>The lease has ended</h1>"]);
+    assert!(back.status == 200 && !back.body.contains("othing"), "{}", back.body);
+
     // The lock changes its holder while the form is open.
     let first = granted(&mut client, lease("job", "first")).await.lock_id;
     let form = only_form("job").await;

@@ -159,7 +159,10 @@ pub(super) async fn page(
         Ok(RevokeResponse { outcome: Some(Outcome::Ending(ending)), .. }) => {
             request.respond(layout, Ok(revoked(name, &ending)))
         }
-        Ok(_) => request.respond(layout, Err(lease_has_ended())),
+        Ok(_) => {
+            let message = "the chosen lease has already ended, so this request changed nothing";
+            request.respond(layout, Err(ApiError::new(ErrorCode::FailedPrecondition, message)))
+        }
         Err(failure) if request.wants_json => response::failure(&failure),
         // The form stays, with its reason and a new token.
         Err(failure) => {
@@ -192,9 +195,19 @@ fn start(request: &PageRequest) -> Revocation {
     revocation
 }
 
-fn lease_has_ended() -> ApiError {
-    let message = "the chosen lease no longer holds this lock; nothing was revoked";
-    ApiError::new(ErrorCode::FailedPrecondition, message)
+/// Renders the page of a lease that no longer holds `lock`. The browser's Back button leads here
+/// after a revocation, so the page does not state why.
+fn ended(lock: &LockDescription<'_>, id: &str) -> Html {
+    html! {
+        h1 { "The lease has ended" }
+        p {
+            "The lease " (untrusted_text(id)) " no longer holds " (components::lock(lock.name)) "."
+            @if !lock.leases.is_empty() {
+                " Another lease does. A holder that moves to another proxy also gets a new lease ID."
+            }
+        }
+        p { (back_link(lock.name)) }
+    }
 }
 
 /// Renders the form for the requested lease. Calls `issue_token` only if that lease holds the lock.
@@ -207,8 +220,9 @@ async fn confirmation(request: &PageRequest, issue_token: impl FnOnce() -> Strin
 
     let state = request.lock(name).await?;
     let lock = LockDescription::new(name, &state);
-    let lease =
-        lock.leases.iter().find(|lease| lease.holder.lease == id).ok_or_else(lease_has_ended)?;
+    let Some(lease) = lock.leases.iter().find(|lease| lease.holder.lease == id) else {
+        return Ok(ended(&lock, id));
+    };
     let holder = lease.holder;
     let other_names = other_names(request, name, holder).await;
 
