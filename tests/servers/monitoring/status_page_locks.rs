@@ -319,6 +319,7 @@ async fn a_revocation_ends_only_the_chosen_lease() {
 
     let form = open(&format!("/revoke?name=cfg&lease={chosen}")).await;
     assert_contains(&form.body, &["work of stuck", "The other holders keep their leases."]);
+    assert!(!form.body.contains("sent to the holder"), "no reason reaches another proxy's holder");
     assert_eq!(open("/revoke?name=cfg").await.status, 400);
     for lease in [other, ""] {
         assert_eq!(submit("cfg", lease, &form.hidden("slip"), "why").await.status, 403);

@@ -246,8 +246,7 @@ async fn confirmation(request: &PageRequest, issue_token: impl FnOnce() -> Strin
                 input type="hidden" name="lease" value=(id);
                 input type="hidden" name="slip" value=(issue_token());
                 label {
-                    "Reason for revoking (sent to the holder and recorded in the proxy's log and "
-                    "audit log)"
+                    "Reason for revoking (recorded in this proxy's log and audit log)"
                     input name="reason" value=(request.field("reason")) maxlength="256" required
                         autofocus;
                 }
