@@ -418,6 +418,21 @@ async fn page_enforces_permissions_and_csrf_tokens() {
     assert!(!proxy.log().contains("rlt_"));
 }
 
+#[tokio::test]
+async fn one_viewer_cannot_use_up_the_searches_of_another() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("oncall", "see = [\"*\"]\noperate = true"), ("viewer", "see = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+
+    let searches = (0..40).map(|number| ("viewer", format!("/lock?name=lock-{number}")));
+    let others = ["/", "/locks?prefix=a"].map(|path| ("oncall", path.to_owned()));
+    for (caller, path) in searches.chain(others) {
+        let page = http_request(&proxy, "GET", &path, &basic_auth(caller), &[]).await;
+        assert!(page.status == 200 && !page.body.contains("Cannot look up"), "{}", page.body);
+    }
+}
+
 /// A busy machine can delay any one page load, so the test tries new proxies until one is prompt.
 /// None is if the first scan waits for the scan interval of 2 s.
 #[tokio::test]

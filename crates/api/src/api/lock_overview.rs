@@ -70,7 +70,9 @@ impl Api {
             }
 
             let now = self.router.now();
-            let is_first = self.overviews.request_view(&view, now).ok_or_else(too_many_views)?;
+            let caller = context.authorizer.caller(&self.caller).name();
+            let is_first =
+                self.overviews.request_view(&view, caller, now).ok_or_else(too_many_views)?;
             if is_first {
                 self.spawn_scanner();
             }
@@ -229,7 +231,7 @@ fn sees_cluster(authorizer: &CallerAuthorizer) -> bool {
 
 fn too_many_views() -> ApiError {
     ApiError::exhausted(format!(
-        "this proxy is already serving the maximum of {MAX_VIEWS} Overview requests with different \
-         filters; retry later"
+        "this proxy is already serving {MAX_VIEWS} other callers with different filters, which is \
+         its maximum; retry later, or use no filter"
     ))
 }

@@ -4,6 +4,7 @@
 //! requested. Each filter ([`OverviewFilter`]) has its own summary. A filter is one combination of
 //! prefix, owner, host and permissions.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,13 +16,13 @@ use redlockd_engine::inspection::lock_summary_builder::LockSummaryBuilder;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Maximum number of cached summaries of the held locks. Each distinct request filter has its own
-/// summary.
+/// Maximum number of cached summaries that have a prefix, an owner or a host.
 ///
-/// The limit bounds CPU use, because every scanned lock is checked against every filter.
+/// The limit bounds CPU use, because every scanned lock is checked against every filter. It does not
+/// apply to the summaries of all visible locks, of which each identity needs at most one.
 pub(super) const MAX_VIEWS: usize = 16;
 
-/// How long a cached lock summary must be unused before it can be evicted from a full cache.
+/// How long a cached lock summary must be unused before any caller can evict it from a full cache.
 const MIN_IDLE_BEFORE_EVICTION: Duration = Duration::from_secs(10);
 
 /// How long an overview stays cached after its last request.
@@ -49,6 +50,31 @@ struct OverviewCacheState {
     is_scanning: bool,
 }
 
+impl OverviewCacheState {
+    /// Makes room for a search by `caller`. Returns `None` if each cached search is in use, and is
+    /// the only one of another caller.
+    ///
+    /// Evicts an idle search, or else the least recently used one of the caller that has the most.
+    fn make_room(&mut self, caller: Option<&str>, now: Instant) -> Option<()> {
+        let searches = || self.views.iter().enumerate().filter(|(_, it)| it.view.is_search());
+        if searches().count() < MAX_VIEWS {
+            return Some(());
+        }
+
+        let candidates = searches().filter_map(|(index, cached)| {
+            let is_idle = now - cached.last_requested >= MIN_IDLE_BEFORE_EVICTION;
+            let is_own = cached.caller.as_deref() == caller;
+            let share = searches().filter(|(_, other)| other.caller == cached.caller).count()
+                + usize::from(is_own);
+            let rank = (is_idle, share, is_own, Reverse(cached.last_requested));
+            (is_idle || share > 1).then_some((rank, index))
+        });
+        let (_, index) = candidates.max()?;
+        self.views.swap_remove(index);
+        Some(())
+    }
+}
+
 /// The filter that selects the locks which one `Overview` response summarizes.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct OverviewFilter {
@@ -58,6 +84,12 @@ pub(super) struct OverviewFilter {
 }
 
 impl OverviewFilter {
+    /// Returns whether the filter selects only some of the locks that the caller may see.
+    fn is_search(&self) -> bool {
+        let LockFilter { prefix, owner, .. } = &self.filter;
+        !prefix.as_str().is_empty() || owner.is_some() || self.host.is_some()
+    }
+
     fn new_builder(&self) -> LockSummaryBuilder {
         LockSummaryBuilder::new(self.filter.clone(), self.host.clone())
     }
@@ -70,6 +102,8 @@ impl OverviewFilter {
 struct CachedOverview {
     view: OverviewFilter,
     last_requested: Instant,
+    /// The identity or address of the caller that requested the summary last.
+    caller: Option<String>,
     /// The result of the last complete scan. `None` until the first one finishes.
     complete: Option<OverviewSnapshot>,
     /// The start of the current scan, or the time of the first request if that came later.
@@ -78,9 +112,9 @@ struct CachedOverview {
 }
 
 impl CachedOverview {
-    fn new(view: OverviewFilter, now: Instant) -> Self {
+    fn new(view: OverviewFilter, caller: Option<String>, now: Instant) -> Self {
         let builder = view.new_builder();
-        Self { view, last_requested: now, complete: None, building_since: now, builder }
+        Self { view, last_requested: now, caller, complete: None, building_since: now, builder }
     }
 }
 
@@ -103,27 +137,23 @@ impl OverviewCache {
 
     /// Marks the summary for the filter `view` as in use, and creates it if needed.
     ///
-    /// Returns whether the caller must start the scanner, or `None` if the cache is full of
-    /// summaries that are still in use.
-    pub(super) fn request_view(&self, view: &OverviewFilter, now: Instant) -> Option<bool> {
+    /// Returns whether the caller must start the scanner, or `None` if the cache has no room.
+    pub(super) fn request_view(
+        &self,
+        view: &OverviewFilter,
+        caller: Option<String>,
+        now: Instant,
+    ) -> Option<bool> {
         let state = &mut *self.state();
         if let Some(cached) = state.views.iter_mut().find(|cached| cached.view == *view) {
             cached.last_requested = now;
+            cached.caller = caller;
         } else {
-            if state.views.len() == MAX_VIEWS {
-                let (oldest, last_requested) = state
-                    .views
-                    .iter()
-                    .map(|cached| cached.last_requested)
-                    .enumerate()
-                    .min_by_key(|(_, at)| *at)?;
-                if now - last_requested < MIN_IDLE_BEFORE_EVICTION {
-                    return None;
-                }
-                state.views.swap_remove(oldest);
+            if view.is_search() {
+                state.make_room(caller.as_deref(), now)?;
             }
 
-            state.views.push(CachedOverview::new(view.clone(), now));
+            state.views.push(CachedOverview::new(view.clone(), caller, now));
             if state.is_scanning {
                 self.view_added.notify_one();
             }
@@ -236,25 +266,74 @@ mod tests {
         }
     }
 
+    fn caller(number: usize) -> Option<String> {
+        Some(format!("caller-{number}"))
+    }
+
+    #[test]
+    fn a_caller_with_many_searches_evicts_only_its_own() {
+        let (overviews, now) = (OverviewCache::default(), redlock_types::clock::now());
+        let request = |number, by| {
+            let at = now + Duration::from_millis(number as u64);
+            overviews.request_view(&view(number), caller(by), at).is_some()
+        };
+
+        assert!(request(0, 0));
+        assert!((1..=3 * MAX_VIEWS).all(|number| request(number, 1)));
+        assert!(request(100, 2), "a third caller gets a place");
+        assert!([0, 3 * MAX_VIEWS, 100].iter().all(|it| overviews.snapshot(&view(*it)).is_some()));
+        assert_eq!(overviews.state().views.len(), MAX_VIEWS);
+    }
+
+    #[test]
+    fn searches_cannot_displace_the_summary_of_all_locks() {
+        let (overviews, now) = (OverviewCache::default(), redlock_types::clock::now());
+        let mut all = view(0);
+        all.filter.prefix = NamePrefix::new("").unwrap();
+
+        for number in 0..MAX_VIEWS {
+            overviews.request_view(&view(number), caller(number), now).unwrap();
+        }
+        overviews.request_view(&all, caller(99), now).unwrap();
+        let later = now + MIN_IDLE_BEFORE_EVICTION;
+        for number in MAX_VIEWS..3 * MAX_VIEWS {
+            overviews.request_view(&view(number), caller(99), later).unwrap();
+        }
+        assert!(overviews.snapshot(&all).is_some());
+    }
+
     #[test]
     fn active_views_are_not_evicted_and_the_scanner_stops_when_all_are_idle() {
         let (overviews, now) = (OverviewCache::default(), redlock_types::clock::now());
         assert!(!overviews.begin_scan(now), "no view has been requested");
         assert_eq!(
-            overviews.request_view(&view(0), now),
+            overviews.request_view(&view(0), caller(0), now),
             Some(true),
             "the first request starts the scanner"
         );
-        assert!(
-            (1..MAX_VIEWS).all(|number| overviews.request_view(&view(number), now) == Some(false))
-        );
+        assert!((1..MAX_VIEWS).all(|number| overviews.request_view(
+            &view(number),
+            caller(number),
+            now
+        ) == Some(false)));
         assert_eq!(
-            overviews.request_view(&view(MAX_VIEWS), now + MIN_IDLE_BEFORE_EVICTION / 2),
+            overviews.request_view(
+                &view(MAX_VIEWS),
+                caller(MAX_VIEWS),
+                now + MIN_IDLE_BEFORE_EVICTION / 2
+            ),
             None
         );
-        assert_eq!(overviews.request_view(&view(0), now + MIN_IDLE_BEFORE_EVICTION), Some(false));
         assert_eq!(
-            overviews.request_view(&view(MAX_VIEWS), now + MIN_IDLE_BEFORE_EVICTION),
+            overviews.request_view(&view(0), caller(0), now + MIN_IDLE_BEFORE_EVICTION),
+            Some(false)
+        );
+        assert_eq!(
+            overviews.request_view(
+                &view(MAX_VIEWS),
+                caller(MAX_VIEWS),
+                now + MIN_IDLE_BEFORE_EVICTION
+            ),
             Some(false),
             "an idle view is evicted"
         );
@@ -265,7 +344,11 @@ mod tests {
         );
         assert!(overviews.snapshot(&view(0)).is_none());
         assert_eq!(
-            overviews.request_view(&view(0), now + MIN_IDLE_BEFORE_EVICTION + VIEW_IDLE_TIMEOUT),
+            overviews.request_view(
+                &view(0),
+                caller(0),
+                now + MIN_IDLE_BEFORE_EVICTION + VIEW_IDLE_TIMEOUT
+            ),
             Some(true)
         );
     }
@@ -279,10 +362,10 @@ mod tests {
                 StoredLock { value: Some([value].as_slice().into()), ..StoredLock::default() };
             ScannedLock { name: LockName::new(name).unwrap(), stored, since_ms: None }
         });
-        overviews.request_view(&view(1), now);
+        overviews.request_view(&view(1), caller(1), now);
         overviews.begin_scan(now + second);
         overviews.add_rows(rows[..1].to_vec(), 0, true);
-        overviews.request_view(&view(2), now + 2 * second);
+        overviews.request_view(&view(2), caller(2), now + 2 * second);
         overviews.add_rows(rows[1..].to_vec(), 0, true);
         overviews.finish_scan(now + second, true);
         assert!(overviews.is_urgent(), "the second view has no result yet");
