@@ -491,3 +491,17 @@ async fn a_path_below_a_hidden_subtree_lock_is_not_called_free() {
     assert_contains(&page.body, &[">not held</span></h1>", "a subtree lock would block it"]);
     assert!(!page.body.contains("mover"), "{}", page.body);
 }
+
+#[tokio::test]
+async fn a_job_with_hidden_markers_is_not_called_free() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("viewer", "see = [\"report\"]"), ("oncall", "see = [\"report*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let open = async |caller| {
+        http_request(&proxy, "GET", "/lock?name=report", &basic_auth(caller), &[]).await.body
+    };
+
+    assert_contains(&open("viewer").await, &[">not held</span></h1>", "may not see its markers"]);
+    assert_contains(&open("oncall").await, &[">free</span></h1>"]);
+}

@@ -95,10 +95,11 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
     let is_free = lock.occupancy == Occupancy::Free && lock.obstacle().is_none();
     let is_unknown = is_free && matches!(slots, Some(Err(_)));
     let may_be_blocked = is_free && has_hidden_parent(request, name);
+    let may_be_done = is_free && !request.may_see_prefix(&format!("{name}@"));
     let (class, sign) = match marker {
         Some(_) => ("good-text", "done"),
         None if is_unknown => ("fair-text", "unknown"),
-        None if may_be_blocked => ("soft", "not held"),
+        None if may_be_blocked || may_be_done => ("soft", "not held"),
         None => sign(&lock),
     };
 
@@ -114,6 +115,12 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         }
         @if may_be_blocked {
             p.soft { "You may not see one of its parents, where a subtree lock would block it." }
+        }
+        @if may_be_done {
+            p.soft {
+                "If this is a scheduled job, its period may be done. You may not see its markers, "
+                code { (untrusted_text(name)) "@*" } "."
+            }
         }
         @if let Some(Err(failure)) = &slots {
             (failed_lookup("whether this name has semaphore slots that are taken", failure))
@@ -277,11 +284,7 @@ async fn periods(
     // Other names can fill the overview, which lists only the first locks.
     let prefix = format!("{job}@");
     let is_cut = overview.locks > overview.first.len() as u64;
-    let may_see = |prefix: &str| {
-        let rights = request.api.visibility(request.credentials.clone());
-        rights.is_none_or(|rights| rights.can_see_prefix(prefix))
-    };
-    let narrower = (is_cut && may_see(&prefix)).then(|| request.overview(&prefix));
+    let narrower = (is_cut && request.may_see_prefix(&prefix)).then(|| request.overview(&prefix));
     let narrower = OptionFuture::from(narrower).await.transpose()?;
 
     let mut lookups = Vec::new();

@@ -104,6 +104,12 @@ impl PageRequest {
         self.api.history(request, self.context()).await
     }
 
+    /// Returns whether the client may see any lock whose name starts with `prefix`.
+    pub(super) fn may_see_prefix(&self, prefix: &str) -> bool {
+        let rights = self.api.visibility(self.credentials.clone());
+        rights.is_none_or(|rights| rights.can_see_prefix(prefix))
+    }
+
     /// Returns the client's identity if the client may revoke the lock `name` from this page.
     ///
     /// Anonymous clients are never allowed to revoke, because their requests cannot be
