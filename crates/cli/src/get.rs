@@ -14,7 +14,7 @@ use super::{CliError, ClientArgs, ExitCode};
 use crate::error::unexpected_response;
 use crate::json::{JsonObject, millis};
 use redlockd_format::duration::{format_proto_duration, from_proto};
-use redlockd_format::holder::{end_time, owner_label};
+use redlockd_format::holder::{end_time, owner_label, requested_lock};
 use redlockd_format::lock::{self, Lease, LockDescription, Occupancy};
 
 /// Maximum number of waiters listed in text output.
@@ -196,7 +196,7 @@ fn wait_queue_lines(&LockDescription { waiters, queue, .. }: &LockDescription<'_
 
     let mut lines = vec![format!("clients waiting: {waiters}")];
     for waiter in queue.iter().take(MAX_WAITERS_SHOWN) {
-        lines.push(format!("waits: {}", waiter_text(waiter)));
+        lines.push(format!("waits: {}: {}", waiter_text(waiter), requested_lock(waiter)));
     }
 
     let more = waiters - queue.len().min(MAX_WAITERS_SHOWN);
@@ -227,6 +227,7 @@ fn holder_json(holder: &Holder) -> JsonObject {
         .optional("fencing_token", holder.fencing_token)
         .text("lease", &holder.lease)
         .field("revoked", holder.revoked)
+        .unless_default("subtree", holder.subtree)
         .unless_default("waiting", holder.waiting)
         .unless_default("waits_for", holder.waits_for.as_str())
         .merge(metadata)

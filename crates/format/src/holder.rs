@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use redlock_proto::{DeadlockMember, HeldLock, Holder};
+use redlock_proto::{DeadlockMember, HeldLock, Holder, LockMode, Waiter};
 use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 
@@ -108,6 +108,16 @@ pub fn hold_period(left: Duration) -> String {
 /// Formats the end of a lock's reservation, followed by the reason if one was given.
 pub fn hold_terms(left: Duration, reason: &str) -> String {
     hold_period(left) + &reason_suffix(reason)
+}
+
+/// Describes what a waiter requests, relative to the name in whose queue it waits.
+pub fn requested_lock(waiter: &Waiter) -> &'static str {
+    match (waiter.below, waiter.mode() == LockMode::Shared) {
+        (false, false) => "exclusive",
+        (false, true) => "shared",
+        (true, false) => "subtree",
+        (true, true) => "a name below",
+    }
 }
 
 /// Returns the path of the subtree lock that a deadlocked client has only partly acquired, if any.

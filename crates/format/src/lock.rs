@@ -132,13 +132,16 @@ impl<'a> Lease<'a> {
         self.hold_left.map_or_else(|| format_proto_duration(self.holder.time_left), format_duration)
     }
 
-    /// Returns one line with the fencing token and the lease ID, and lines about any revocation and
-    /// any hold.
+    /// Returns one line with the fencing token and the lease ID, and lines about any subtree,
+    /// revocation and hold.
     pub fn terms(&self) -> Vec<String> {
         let Holder { fencing_token, lease, revoked, identity, .. } = self.holder;
         let token = fencing_token.map(|token| format!("token {token}, ")).unwrap_or_default();
         let mut lines = vec![format!("{token}lease {lease}")];
 
+        if self.holder.subtree {
+            lines.push("subtree: the lease also covers all names below this one".to_owned());
+        }
         if *revoked {
             let effect = "the lock is free once it expires or is released";
             lines.push(format!("revoked: the lease cannot be renewed; {effect}"));

@@ -63,8 +63,16 @@ async fn assert_agrees_with_get(proxy: &Proxy, name: &str, flags: &[&str], sign:
     let text = lock_section(&page.replace("</li>", " ").replace("</p>", " "));
     assert_eq!(lease_ids(&text), lease_ids(&output), "{name}: {text}");
 
-    let details =
-        ["hold:", "held for", "reason:", "revoked:", "released:", "not released", "1 lock"];
+    let details = [
+        "hold:",
+        "held for",
+        "reason:",
+        "revoked:",
+        "released:",
+        "not released",
+        "1 lock",
+        "subtree:",
+    ];
     for line in output.lines().map(str::trim) {
         if details.iter().any(|start| line.starts_with(start)) {
             assert_contains(&stable_words(&text), &[&stable_words(line)]);
@@ -117,7 +125,7 @@ async fn the_page_agrees_with_get_about_every_lock_type() {
         ("shared", &[], "shared", &["2 readers", "work of ann", "work of bob", "Held for"]),
         ("other", &[], "held", &["Held by ann"]),
         ("//warehouse/eu/7", &[], "blocked", &["//warehouse/eu and its subtree: held by ann"]),
-        ("//warehouse/eu", &[], "held", &["Held by ann"]),
+        ("//warehouse/eu", &[], "held", &["Held by ann", "covers all names below"]),
         ("//shop", &[], "free", &["1 lock is held on a name nested"]),
         ("running", &[], "held", &["Not released", "redlockd revoke --lease"]),
         ("spaced", &[], "held", &["redlockd unhold"]),
@@ -212,6 +220,20 @@ async fn both_proxies_show_every_type_of_waiter_as_waiting() {
             if ["blocked", "reserved"].contains(&sign) {
                 assert!(!text.contains("Held by") && !text.contains("revoke"), "{text}");
                 assert!(run(proxy, &["get", name]).stdout.starts_with(sign), "{name}");
+            }
+        }
+
+        for (name, requests) in [
+            ("plain", &["exclusive", "shared"][..]),
+            ("//shop/eu", &["subtree"]),
+            ("//w/eu", &["a name below"]),
+        ] {
+            let page = get_page(proxy, &page_url("/lock", name)).await.body;
+            let output = run(proxy, &["get", name]).stdout;
+            let output = Vec::from_iter(output.split_whitespace()).join(" ");
+            for request in requests {
+                assert_contains(&page, &[&format!(">{request}</td>")]);
+                assert_contains(&output, &[&format!("): {request}")]);
             }
         }
 

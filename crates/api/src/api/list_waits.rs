@@ -100,8 +100,8 @@ pub(super) fn is_visible(name: &str, visibility: Option<&PermissionSet>) -> bool
 /// The wait queue of one lock, merged across all proxies.
 ///
 /// The first element is the total number of waiters. The second lists the waiters at the head of
-/// each proxy's queue, each with the proxy's name.
-type MergedQueue<'a> = (u32, Vec<(&'a str, &'a ReportedWaiter)>);
+/// each proxy's queue, each with the proxy's name and the key for which it waits.
+type MergedQueue<'a> = (u32, Vec<(&'a str, &'a LockName, &'a ReportedWaiter)>);
 
 /// Merges the wait queues of all proxies by lock name, and sorts them longest first.
 fn merge_queues(
@@ -114,16 +114,16 @@ fn merge_queues(
         for queue in report.queues.iter().filter(|queue| is_wanted(&queue.name)) {
             let (waiters, first) = found.entry(display_name(&queue.name)).or_default();
             *waiters = waiters.saturating_add(queue.waiters);
-            first.extend(queue.first.iter().map(|waiter| (&*report.proxy, waiter)));
+            first.extend(queue.first.iter().map(|waiter| (&*report.proxy, &queue.name, waiter)));
         }
     }
 
     let mut queues = Vec::new();
     for (name, (waiters, mut first)) in found {
-        first.sort_by_key(|(_, waiter)| std::cmp::Reverse(waiter.waited_ms));
+        first.sort_by_key(|(_, _, waiter)| std::cmp::Reverse(waiter.waited_ms));
         let first = first
             .into_iter()
-            .map(|(proxy, waiter)| proto_waiter(proxy, waiter, visibility))
+            .map(|(proxy, key, waiter)| proto_waiter(proxy, key, waiter, visibility))
             .collect();
         queues.push(proto::WaitingLine { name: name.to_owned(), waiters, first });
     }
@@ -133,6 +133,7 @@ fn merge_queues(
 
 pub(super) fn proto_waiter(
     proxy: &str,
+    key: &LockName,
     waiter: &ReportedWaiter,
     visibility: Option<&PermissionSet>,
 ) -> proto::Waiter {
@@ -144,7 +145,7 @@ pub(super) fn proto_waiter(
         proxy: proxy.to_owned(),
         mode: proto_mode(waiter.mode),
         holds: holds.filter(|name| is_visible(name, visibility)).map(str::to_owned).collect(),
-        below: false,
+        below: key.subtree_root().is_some(),
     }
 }
 
@@ -154,7 +155,7 @@ fn deadlock(
 ) -> proto::Deadlock {
     let members = members.iter().map(|DeadlockParticipant { proxy, waiter, wants, holds }| {
         proto::DeadlockMember {
-            waiter: Some(proto_waiter(proxy, waiter, visibility)),
+            waiter: Some(proto_waiter(proxy, wants, waiter, visibility)),
             holds: display_name(&holds.name).to_owned(),
             wants: display_name(wants).to_owned(),
         }

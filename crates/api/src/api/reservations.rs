@@ -98,6 +98,6 @@ fn tree_waiter(
     if !is_visible(path.as_str(), visibility) {
         return Some(proto::TreeWaiter::default());
     }
-    let waiter = Some(proto_waiter(proxy, waiter, visibility));
+    let waiter = Some(proto_waiter(proxy, &tree, waiter, visibility));
     Some(proto::TreeWaiter { name: path.as_str().to_owned(), waiter })
 }

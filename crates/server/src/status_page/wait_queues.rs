@@ -6,7 +6,7 @@ use futures::future::join_all;
 use maud::{Html, html};
 use redlockd_format::counts::count;
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
-use redlockd_format::holder::{contested_subtree, held_for, other_holders};
+use redlockd_format::holder::{contested_subtree, held_for, other_holders, requested_lock};
 use redlockd_format::lock::LockDescription;
 
 use super::components::{MAX_TABLE_ROWS, failed_lookup, lock, owner, reason};
@@ -225,11 +225,15 @@ pub(super) fn waiter_table(queue: &[Waiter], waiters: usize) -> Html {
         @if waiters > 0 {
             h2 { "Wait queue" }
             table {
-                thead { tr { th { "Waiter" } th.number { "Waited" } th.number { "Times out in" } } }
+                thead { tr {
+                    th { "Waiter" } th { "Requests" } th.number { "Waited" }
+                    th.number { "Times out in" }
+                } }
                 tbody { @for waiter in queue {
                     @let left = proto::duration(waiter.waits_still);
                     tr {
                         td { (owner(&waiter.owner)) small { (waiter.proxy) } }
+                        td.word { (requested_lock(waiter)) }
                         td.number { (format_proto_duration(waiter.waited)) }
                         td.number {
                             @if left > proto::UNLIMITED_WAIT / 2 { "no limit" }

@@ -154,7 +154,10 @@ pub fn holding(
 ) -> proto::GetResponse {
     use proto::get_response::State;
     let state = match &holding.held {
-        Some(held) => State::Held(holder(0, held)),
+        Some(held) => {
+            let subtree = around.is_subtree && held.mode == HoldMode::Exclusive;
+            State::Held(proto::Holder { subtree, ..holder(0, held) })
+        }
         None => State::Free(proto::Free {}),
     };
     let votes = holding.votes.into_iter().map(|(node, vote)| node_vote(&node, vote)).collect();

@@ -14,6 +14,8 @@ use crate::coordinator::{Coordinator, NoQuorum};
 pub struct RelatedPathLocks {
     /// The number of leases on descendants of the hierarchical lock name.
     pub below: u32,
+    /// Whether the name is locked together with all its descendants.
+    pub is_subtree: bool,
     /// The ancestor name that is locked together with all its descendants, and the holder of that
     /// lock.
     pub above: Option<(LockName, HolderInfo)>,
@@ -36,12 +38,14 @@ impl Coordinator {
 
         // An exclusive holder of the subtree key holds the name itself, so it is not counted as
         // below.
-        let below = below?.map_or(0, |held| held.shared_holders);
+        let below = below?;
+        let is_subtree = below.as_ref().is_some_and(|held| held.mode == HoldMode::Exclusive);
+        let below = below.map_or(0, |held| held.shared_holders);
         let above = above
             .into_iter()
             .zip(holders?)
             .filter_map(|(name, held)| Some((name, held?)))
             .find(|(_, held)| held.mode == HoldMode::Exclusive);
-        Ok(RelatedPathLocks { below, above })
+        Ok(RelatedPathLocks { below, is_subtree, above })
     }
 }
