@@ -15,6 +15,11 @@
   function markStale(why) {
     const text = `Out of date: ${why}. ${byId("updated").textContent}.`;
     if (byId("stale").textContent !== text) byId("stale").textContent = text;
+
+    // The tab's title and icon would otherwise keep reporting the last known health.
+    document.title = "Out of date" + document.title.slice(document.title.lastIndexOf(" · redlockd"));
+    const icon = byId("icon").href.replace(/fill='%23\w+'/, "fill='%23808080'");
+    if (byId("icon").href !== icon) byId("icon").href = icon;
   }
 
   function replaceData(fresh) {
