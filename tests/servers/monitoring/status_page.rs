@@ -419,6 +419,22 @@ async fn page_enforces_permissions_and_csrf_tokens() {
 }
 
 #[tokio::test]
+async fn an_identity_that_may_only_operate_gets_the_nodes() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("admin", "operate = true"), ("nobody", "[anybody]\nlock = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    hold(&proxy, "secret", "me").await;
+
+    for path in ["/", "/index.json"] {
+        let page = http_request(&proxy, "GET", path, &basic_auth("admin"), &[]).await;
+        assert_contains(&page.body, &["Locks are granted.", &cluster.nodes[0].address()]);
+        assert!(page.status == 200 && !page.body.contains("secret"), "{}", page.body);
+    }
+    assert_eq!(http_request(&proxy, "GET", "/", &basic_auth("nobody"), &[]).await.status, 403);
+}
+
+#[tokio::test]
 async fn one_viewer_cannot_use_up_the_searches_of_another() {
     let cluster = Deployment::nodes(1).patient().bootstrap().await;
     let access = AccessFixture::new();

@@ -170,27 +170,32 @@ impl Api {
         }
     }
 
+    /// Returns an overview that states whether locks can be granted, and has no locks.
+    ///
+    /// The caller must check the client's permission.
+    pub fn readiness_overview(&self) -> proto::OverviewResponse {
+        let weakest = self.router.weakest();
+        let quorum = weakest.quorum();
+        // These counts are at most `MAX_NODES`, so the casts cannot truncate.
+        proto::OverviewResponse {
+            voting: weakest.voting() as u32,
+            quorum: quorum.size() as u32,
+            nodes: quorum.listed() as u32,
+            restricted: true,
+            proxy: self.proxy_name().to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            unfinished: true,
+            ..outages::overview(&self.router)
+        }
+    }
+
     async fn overview_response(
         &self,
         view: &OverviewFilter,
         snapshot: Option<OverviewSnapshot>,
     ) -> proto::OverviewResponse {
-        let weakest = self.router.weakest();
-        let quorum = weakest.quorum();
-        // These counts are at most `MAX_NODES`, so the casts cannot truncate.
-        let voting = weakest.voting() as u32;
-        let needed = quorum.size() as u32;
-        let nodes = quorum.listed() as u32;
-        let mut response = proto::OverviewResponse {
-            voting,
-            quorum: needed,
-            nodes,
-            restricted: view.filter.seen_by.is_some(),
-            proxy: self.proxy_name().to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            unfinished: true,
-            ..outages::overview(&self.router)
-        };
+        let mut response = self.readiness_overview();
+        response.restricted = view.filter.seen_by.is_some();
 
         let at_risk = self.sessions.at_risk().into_iter().filter(|lease| {
             let label = lease.owner.as_ref().map_or("", OwnerLabel::as_str);

@@ -35,15 +35,21 @@ struct Dashboard {
 }
 
 pub(super) async fn page(request: PageRequest) -> Response {
-    let overview = match request.overview("").await {
-        Ok(overview) => overview,
-        Err(failure) => return request.error_response(failure),
-    };
-    // Without the `operate` permission, each refresh would cause another denied request.
+    // Without a permission, each refresh would cause another denied request.
     let may_list_nodes = request.source.as_ref().is_some_and(|source| source.cluster.is_some());
+    let has_only_nodes = may_list_nodes && !request.may_see_prefix("");
+
+    let (overview, waits) = if has_only_nodes {
+        let waits = ListWaitsResponse { restricted: true, ..ListWaitsResponse::default() };
+        (request.api.readiness_overview(), Ok(waits))
+    } else {
+        match request.overview("").await {
+            Ok(overview) => (overview, request.waits("").await),
+            Err(failure) => return request.error_response(failure),
+        }
+    };
     let nodes = may_list_nodes.then(|| request.api.list_nodes(request.context()));
-    let nodes = OptionFuture::from(nodes).await;
-    let dashboard = Dashboard::new(overview, request.waits("").await, nodes);
+    let dashboard = Dashboard::new(overview, waits, OptionFuture::from(nodes).await);
     if request.wants_json {
         return response::json(StatusCode::OK, &dashboard.into_json());
     }
@@ -57,6 +63,9 @@ pub(super) async fn page(request: PageRequest) -> Response {
         json: "./index.json".to_owned(),
         ..request.layout(title)
     };
+    if has_only_nodes {
+        return request.respond(layout, Ok(dashboard.render_without_locks()));
+    }
     let long_waits = match &dashboard.waits {
         Ok(waits) => wait_queues::long_waits(&request, waits).await,
         Err(_) => Html::default(),
@@ -88,6 +97,14 @@ impl Dashboard {
         let list = |nodes| json::object("ListNodesResponse", &nodes)["nodes"].take();
         json::insert(&mut body, "nodes", nodes.map_or(Ok(Value::Null), |nodes| nodes.map(list)));
         body
+    }
+
+    fn render_without_locks(&self) -> Html {
+        html! {
+            (verdict(self.health.level, health_summary(&self.health)))
+            p.soft { "Locks and waiters are shown only with the " code { "see" } " permission." }
+            @if let Some(nodes) = &self.nodes { (node_table(nodes)) }
+        }
     }
 
     fn render(&self, long_waits: Html) -> Html {
