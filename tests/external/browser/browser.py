@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import select
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -44,7 +45,7 @@ class Browser:
             "--hide-scrollbars",
             "--force-color-profile=srgb",
             f"--host-resolver-rules=MAP {ELSEWHERE} 127.0.0.1",
-            f"--user-data-dir={sandbox.directory}/profile",
+            f"--user-data-dir={tempfile.mkdtemp(dir=sandbox.directory)}",
             "about:blank",
         ]
         if os.geteuid() == 0:
