@@ -6,7 +6,7 @@
 //!
 //! Other versions of redlockd read and write the same names and reasons, so they must not change.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use redlock_proto::{GetResponse, Holder};
 
@@ -85,6 +85,13 @@ impl Marker {
     /// Returns the result of the run that stored the marker, or `None` if it has none.
     pub fn result(&self) -> Option<RunResult> {
         RunResult::parse(&self.holder.reason)
+    }
+
+    /// Returns the time until the marker's period ends. Returns `None` if it has ended, or if the
+    /// marker does not store that time.
+    #[expect(clippy::disallowed_methods, reason = "the time is only displayed")]
+    pub fn period_left(&self) -> Option<Duration> {
+        self.result()?.period_end?.duration_since(SystemTime::now()).ok()
     }
 
     /// Returns the state of the marker's period.

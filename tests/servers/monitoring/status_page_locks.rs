@@ -304,11 +304,17 @@ async fn the_page_agrees_with_job_about_a_finished_period() {
 
     let page = wait_for_page(proxy, "/lock?name=report", "Periods that are done").await.body;
     assert_contains(&lock_section(&page), &[label, &result, "the next one is not blocked"]);
+    // A month in that time zone ends at 10:00 UTC.
+    let end = ["for the period that ends at ", "T10:00:00Z", "The next period begins in "];
+    assert_contains(&lock_section(&page), &end);
 
     let marker = lock_section(&get_page(proxy, &format!("/lock?name=report@{label}")).await.body);
     assert_contains(&marker, &[&result, "does not block the next period", "repeats the job"]);
     assert!(!marker.contains("for another") && !marker.contains("until"), "{marker}");
-    assert!(!wait_for_page(proxy, "/", "period done").await.body.contains("hold until"));
+    assert_contains(&marker, &end);
+
+    let overview = wait_for_page(proxy, "/", "period done").await.body;
+    assert!(overview.contains("T10:00:00Z") && !overview.contains("hold until"), "{overview}");
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use redlockd_api::api::error::ApiError;
 use redlockd_format::counts::count;
 use redlockd_format::duration::format_proto_duration;
 use redlockd_format::health::HealthLevel;
-use redlockd_format::holder::{listed_hold, other_holders};
+use redlockd_format::holder::{listed_hold, other_holders, reason_text};
 use redlockd_format::job::{RunResult, split_marker_name};
 use url::form_urlencoded::Serializer;
 
@@ -60,7 +60,7 @@ pub(super) fn owner(label: &str) -> Html {
 
 /// Renders `: REASON`, or nothing for an empty reason.
 pub(super) fn reason(reason: &str) -> Html {
-    html! { @if !reason.is_empty() { ": " (untrusted_text(reason)) } }
+    html! { @if !reason.is_empty() { ": " bdi { (reason_text(reason)) } } }
 }
 
 /// Returns `text` with a capital first letter.

@@ -92,6 +92,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         .all(|lease| lease.hold_left.is_some() || lease.holder.reason.starts_with(RUN_REASON));
     let related = OptionFuture::from(may_be_job.then(|| related_locks(request, &lock))).await;
     let marker = finished_period(name, &state);
+    let is_marker = marker.is_some();
     let is_free = lock.occupancy == Occupancy::Free && lock.obstacle().is_none();
     let is_unknown = is_free && matches!(slots, Some(Err(_)));
     let may_be_blocked = is_free && has_hidden_parent(request, name);
@@ -142,6 +143,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         }
         (events::render(&history))
         h2 { "State " @if lock.occupancy == Occupancy::Slots { "of slot 0 " } "on each node" }
+        @if is_marker { p.soft { "The marker's key outlasts its period." } }
         (votes(&state.votes))
     })
 }
@@ -199,8 +201,16 @@ fn finished_period(name: &str, state: &GetResponse) -> Option<Html> {
             "The period " (period) " of the job " (components::lock(job)) " is done: "
             (untrusted_text(&marker.summary())) "."
         }
+        (next_period(&marker).unwrap_or_default())
         p { "This marker only records that result. It does not block the next period." }
     })
+}
+
+/// States when the period after that of `marker` begins. Returns `None` if it has begun, or if the
+/// marker does not store that time.
+fn next_period(marker: &Marker) -> Option<Html> {
+    let left = marker.period_left()?;
+    Some(html! { p { strong { "The next period begins in " (format_duration(left)) "." } } })
 }
 
 /// Renders one lease, with the way to end it.
@@ -245,6 +255,7 @@ async fn related_locks(request: &PageRequest, lock: &LockDescription<'_>) -> Loo
     Ok(html! {
         @if !periods.is_empty() {
             h2 { "Periods that are done" }
+            (periods.iter().find_map(|(_, marker)| next_period(marker)).unwrap_or_default())
             table { tbody {
                 @for (period, marker) in &periods {
                     tr {
