@@ -65,11 +65,38 @@ async fn a_refusal_counts_once_on_every_transport() {
     contended(&mut client, AcquireRequest { further_wait: seconds(9), request_id, ..waiting() })
         .await;
 
+    assert_eq!(acquires(proxy, "cache/", "contended").await, 5.0);
     let activity = activity(proxy, "", "").await;
     assert_eq!(refusals(&activity), [("cache/home", 5)]);
     let [caller] = &activity.callers[..] else { panic!("{activity:?}") };
     assert_eq!((caller.caller.as_str(), caller.rejections), ("127.0.0.1", 0));
     assert!(caller.requests >= 9, "{caller:?}");
+}
+
+#[tokio::test]
+async fn each_part_of_a_split_wait_adds_only_its_own_time() {
+    let flags = ["--metrics-prefixes", "crawl/,idle/"];
+    let deployment = Deployment::nodes(1).patient().flags(&flags).start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+    granted(&mut client, lasting("crawl/a")).await;
+
+    let started = std::time::Instant::now();
+    let part = AcquireRequest {
+        wait: millis(1_500),
+        waited: seconds(3_600),
+        further_wait: seconds(9),
+        request_id: b"the ID of a split wait".to_vec().into(),
+        attempt: 2,
+        ..lasting("crawl/a")
+    };
+    contended(&mut client, part).await;
+
+    let series = |prefix| format!("redlock_prefix_wait_seconds_total{{prefix=\"{prefix}\"}}");
+    let waited = proxy.metric(&series("crawl/")).await;
+    assert!((1.0..=started.elapsed().as_secs_f64()).contains(&waited), "{waited}");
+    assert_eq!(proxy.metric(&series("idle/")).await, 0.0);
+    assert_eq!(acquires(proxy, "crawl/", "contended").await, 0.0);
 }
 
 #[tokio::test]

@@ -7,9 +7,10 @@ use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
+use redlockd_cluster::coordinator::acquire::request::AcquireRequest;
 use redlockd_engine::inspection::recent_counts::RecentCounts;
 use redlockd_engine::lease::LockName;
+use redlockd_redis::metrics::PrefixSet;
 use tokio::time::Instant;
 
 use super::CallerResourceUsage;
@@ -70,11 +71,19 @@ pub(crate) struct Activity {
     active: Mutex<Vec<CallerResourceUsage>>,
 }
 
-/// Returns whether a `contended` response to a request with these options is a refusal.
-///
-/// It is not if it only confirms a cancellation, or if the caller goes on waiting.
-pub(crate) fn is_refusal(options: &AcquireOptions) -> bool {
-    !options.abandon && options.further_wait.is_zero()
+/// An acquire for which a `contended` response is a refusal.
+pub(crate) struct RefusableAcquire {
+    pub name: LockName,
+    /// The prefixes in whose series the refusal counts.
+    pub prefixes: PrefixSet,
+}
+
+impl RefusableAcquire {
+    /// Returns `None` if the request only confirms a cancellation, or if its caller goes on waiting.
+    pub(crate) fn new(request: &AcquireRequest, prefixes: PrefixSet) -> Option<Self> {
+        let is_final = !request.options.abandon && request.options.further_wait.is_zero();
+        is_final.then(|| Self { name: request.name.clone(), prefixes })
+    }
 }
 
 impl Activity {

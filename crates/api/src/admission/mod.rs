@@ -13,13 +13,14 @@ use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use redlockd_cluster::trace::{Trace, TraceSpan};
 use redlockd_engine::admission::rate_limit;
+use redlockd_engine::lease::LockName;
 use redlockd_redis::metrics::{Metrics, PrefixSet, RequestOutcome, Rpc};
 use redlockd_redis::node::time_and_random::Env;
 use tokio::time::Instant;
 
 pub(crate) mod activity;
 
-use activity::{Activity, UnreportedRequests};
+use activity::{Activity, RefusableAcquire, UnreportedRequests};
 
 /// Maximum number of open sessions per proxy.
 pub(crate) const MAX_SESSIONS: usize = 100_000;
@@ -330,7 +331,8 @@ impl Drop for RequestGuard {
     fn drop(&mut self) {
         let now = self.admission.env.now();
         self.admission.metrics.request(self.rpc, self.outcome, now - self.received);
-        if !self.prefixes.is_empty() {
+        // A `contended` response counts for its prefixes only as a refusal, in `count_refusal`.
+        if !self.prefixes.is_empty() && self.outcome != RequestOutcome::Contended {
             self.admission.metrics.prefixes().count_acquire(self.prefixes, self.outcome);
         }
         let is_rejected = self.outcome == RequestOutcome::ResourceExhausted;
@@ -406,6 +408,12 @@ impl AdmissionControl {
     /// Returns the rankings of locks and callers.
     pub(crate) fn activity(&self) -> &Activity {
         &self.activity
+    }
+
+    /// Counts an acquire that the lock `blocking` has refused, in the ranking and the metrics.
+    pub(crate) fn count_refusal(&self, acquire: &RefusableAcquire, blocking: &LockName) {
+        self.activity.count_refusal(blocking, self.env.now());
+        self.metrics.prefixes().count_acquire(acquire.prefixes, RequestOutcome::Contended);
     }
 
     /// Returns the configured prefixes with which any of `names` starts.

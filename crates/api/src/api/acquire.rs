@@ -13,7 +13,7 @@ use super::error::ApiError;
 use super::handle::{Api, HandlerResult, RequestContext};
 use super::{acquire_options, convert};
 use crate::admission::LimitedResource;
-use crate::admission::activity::is_refusal;
+use crate::admission::activity::RefusableAcquire;
 use crate::proto;
 use crate::session::operations::LeaseOperations;
 
@@ -61,7 +61,7 @@ impl Api {
     async fn try_acquire(
         &self,
         message: proto::AcquireRequest,
-        &RequestContext { received, deadline, ref authorizer, ref trace, .. }: &RequestContext,
+        &RequestContext { received, deadline, ref authorizer, ref trace, prefixes }: &RequestContext,
         queueing: Queueing,
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
         let validator = AcquireValidator {
@@ -89,6 +89,7 @@ impl Api {
         let options = spec.options;
         let is_semaphore = spec.slots > 1;
         let requested = spec.name.clone();
+        let refusable = RefusableAcquire::new(&spec, prefixes).filter(|_| !is_repeated);
 
         let result = if spec.caller.takes_over {
             Box::pin(self.sessions.take_over(spec, authorizer)).await?
@@ -96,9 +97,8 @@ impl Api {
             self.router.acquire(spec).await
         };
 
-        let refusable = (!is_repeated && is_refusal(&options)).then_some(&requested);
-        let (result, outcome) =
-            LeaseOperations::new(&self.sessions, authorizer).finish_acquire(result, refusable);
+        let (result, outcome) = LeaseOperations::new(&self.sessions, authorizer)
+            .finish_acquire(result, refusable.as_ref());
 
         let grant = match result {
             Ok(grant) => grant,

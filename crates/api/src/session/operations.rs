@@ -11,13 +11,14 @@ use redlockd_cluster::coordinator::acquire::request::AcquireError;
 use redlockd_cluster::coordinator::inspect::history::{LeaseEvent, LeaseRecord, LeaseRef};
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_engine::lease::{LockName, Ttl};
+use redlockd_engine::lease::Ttl;
 use redlockd_redis::metrics::RequestOutcome;
 use tokio::time::Instant;
 
 use super::state::SharedSessionState;
 use super::{InvalidField, LeaseNumber, SessionManager};
 use crate::access::authorization::CallerAuthorizer;
+use crate::admission::activity::RefusableAcquire;
 
 /// An operation's result, paired with its outcome label.
 pub(crate) type Labelled<T, E> = (Result<T, E>, RequestOutcome);
@@ -57,20 +58,19 @@ impl<'a> LeaseOperations<'a> {
 
     /// Counts a refusal, or makes a grant emit its event on delivery.
     ///
-    /// `refusable` is the requested name, or `None` if contention would be no refusal.
+    /// `refusable` is `None` if contention would be no refusal.
     ///
     /// The caller runs the acquire itself, because cancellation differs. A cancelled call leaves the
     /// cleanup to a new task, whereas a session counts the request until its cleanup has finished.
     pub(crate) fn finish_acquire(
         self,
         result: Result<Grant, AcquireError>,
-        refusable: Option<&LockName>,
+        refusable: Option<&RefusableAcquire>,
     ) -> Labelled<Grant, AcquireError> {
         if let Err(AcquireError::Contended { name, .. }) = &result
-            && let Some(requested) = refusable
+            && let Some(acquire) = refusable
         {
-            let SessionManager { admission, router, .. } = self.sessions;
-            admission.activity().count_refusal(name.as_ref().unwrap_or(requested), router.now());
+            self.sessions.admission.count_refusal(acquire, name.as_ref().unwrap_or(&acquire.name));
         }
 
         let outcome = result.as_ref().map_or_else(failure_outcome, |_| RequestOutcome::Granted);

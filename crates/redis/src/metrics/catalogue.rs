@@ -44,6 +44,11 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "Completed Acquire requests for locks with this name prefix, by outcome.",
     ),
     (
+        "redlock_prefix_wait_seconds_total",
+        MetricKind::Counter,
+        "Time that clients spent waiting for locks with this name prefix, in whole seconds.",
+    ),
+    (
         "redlock_prefix_waiters",
         MetricKind::Gauge,
         "Clients currently waiting for a lock with this name prefix.",

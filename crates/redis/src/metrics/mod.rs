@@ -649,6 +649,19 @@ mod tests {
     }
 
     #[test]
+    fn short_waits_add_up_to_seconds() {
+        let registry = Registry::with_prefixes(&["a/".into(), "b/".into()]).unwrap();
+        let metrics = registry.metrics(&[], None);
+        for _ in 0..25 {
+            metrics.prefixes().add_wait("a/1", Duration::from_millis(100));
+        }
+
+        let text = registry.render();
+        assert!(text.contains("redlock_prefix_wait_seconds_total{prefix=\"a/\"} 2\n"), "{text}");
+        assert!(text.contains("redlock_prefix_wait_seconds_total{prefix=\"b/\"} 0\n"), "{text}");
+    }
+
+    #[test]
     fn implausible_hold_times_are_ignored() {
         let registry = Registry::new().unwrap();
         let metrics = registry.metrics(&[], None);

@@ -1,6 +1,8 @@
 //! The series for the name prefixes in `metrics.prefixes`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use metrics::{Counter, Gauge, counter, gauge};
 
@@ -31,6 +33,9 @@ struct PrefixSeries {
     /// The counters of acquires, indexed by [`RequestOutcome`].
     acquires: Vec<Option<Counter>>,
     waiters: Gauge,
+    /// The time waited. A counter is an integer, so `waited_micros` keeps the fractions.
+    wait_seconds: Counter,
+    waited_micros: AtomicU64,
 }
 
 /// The counts of acquires and waiters for each configured prefix.
@@ -47,6 +52,11 @@ impl PrefixMetrics {
                 counter!("redlock_prefix_acquires_total", "prefix" => prefix, "outcome" => outcome)
             }),
             waiters: gauge!("redlock_prefix_waiters", "prefix" => prefix.to_string()),
+            wait_seconds: counter!(
+                "redlock_prefix_wait_seconds_total",
+                "prefix" => prefix.to_string()
+            ),
+            waited_micros: AtomicU64::new(0),
         });
         Self(series.collect())
     }
@@ -73,6 +83,16 @@ impl PrefixMetrics {
             if let Some(counter) = &self.0[index].acquires[outcome as usize] {
                 counter.increment(1);
             }
+        }
+    }
+
+    /// Adds the time that one request has spent in the wait queue of the lock `name`.
+    pub fn add_wait(&self, name: &str, waited: Duration) {
+        let micros = u64::try_from(waited.as_micros()).unwrap_or_default();
+        for index in self.matching([name].into_iter()).indexes() {
+            let series = &self.0[index];
+            let total = series.waited_micros.fetch_add(micros, Ordering::Relaxed) + micros;
+            series.wait_seconds.absolute(Duration::from_micros(total).as_secs());
         }
     }
 

@@ -52,6 +52,7 @@ impl<'a> Acquisition<'a> {
     ) -> Result<Grant, AcquireError> {
         let Self { coordinator, spec, .. } = *self;
         let queue = WaitQueueGuard::join(coordinator, spec).map_err(AcquireError::QueueFull)?;
+        let joined = coordinator.env.now();
         coordinator.metrics.wait_begins();
         if operation_log::is_enabled() {
             debug_log::queued(spec, queue.view().waiters_ahead);
@@ -96,7 +97,7 @@ impl<'a> Acquisition<'a> {
         if outcome.is_ok() && spec.mode == HoldMode::Exclusive && !spec.is_part {
             turn_request::count_grant(coordinator, &spec.name, spec.slots);
         }
-        record_wait(coordinator, spec, &outcome);
+        record_wait(coordinator, spec, joined, &outcome);
         outcome
     }
 
@@ -279,10 +280,12 @@ async fn read_during_yield(
     }
 }
 
-/// Records a finished wait in the metrics, the trace and the lock history.
+/// Records a finished wait in the metrics, the trace and the lock history. `joined` is the time
+/// at which the request joined the wait queue.
 fn record_wait(
     coordinator: &Coordinator,
     spec: &AcquireRequest,
+    joined: Instant,
     outcome: &Result<Grant, AcquireError>,
 ) {
     let now = coordinator.env.now();
@@ -300,8 +303,14 @@ fn record_wait(
         coordinator.metrics.wait_ends(waited);
     }
 
+    // The successful attempt is no part of the wait, so a busy but free lock adds nothing.
+    let until = if let Ok(grant) = outcome { grant.started() } else { now };
+    let prefixes = coordinator.metrics.prefixes();
+    if !prefixes.is_empty() {
+        let name = spec.name.subtree_root().unwrap_or(spec.name.as_str());
+        prefixes.add_wait(name, until.saturating_duration_since(joined));
+    }
     if let Some(recorder) = spec.trace.recorder() {
-        let until = if let Ok(grant) = outcome { grant.started() } else { now };
         recorder.ended(TraceSpan::WaitQueue, spec.received, until);
     }
     if continues {
