@@ -73,7 +73,12 @@ impl CallerAuthorizer {
         if let Some(validity) = record.validity {
             for (name, value) in id.requested_keys() {
                 let lease = (name.clone(), public_id(value));
-                audit.defer_renewal(lease, validity.as_duration(), lease_fields(name, value));
+                let fields = lease_fields(name, value);
+                // A call can reach any proxy, and another one may have logged its last renewal.
+                if matches!(record.event, LeaseEvent::Renewed) {
+                    audit.log_first_renewal(&lease, &fields);
+                }
+                audit.defer_renewal(lease, validity.as_duration(), fields);
             }
         }
     }

@@ -196,6 +196,26 @@ async fn only_a_lease_without_a_known_end_gets_a_renewed_entry() {
 }
 
 #[tokio::test]
+async fn the_next_proxy_logs_once_that_it_renews_a_lease() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];
+    let Deployment { cluster, proxy: first } = Deployment::nodes(1).patient().start().await;
+    let second = cluster.proxy().flags(&flags).start().await;
+    let lock_id = granted(&mut first.client().await, request_for("job")).await.lock_id;
+
+    let mut client = second.client().await;
+    for _ in 0..3 {
+        renew(&mut client, &lock_id, seconds(60)).await;
+    }
+    release(&mut client, &lock_id).await;
+
+    let end = wait_for_entry(log.path(), "released", "job").await;
+    let entries = read_entries(log.path());
+    let of_lease = entries.iter().filter(|entry| entry["lease"] == end["lease"]);
+    assert_eq!(Vec::from_iter(of_lease.map(|entry| &entry["event"])), ["renewing", "released"]);
+}
+
+#[tokio::test]
 async fn an_adoption_names_the_previous_lease() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];

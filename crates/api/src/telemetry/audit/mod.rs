@@ -121,6 +121,14 @@ impl AuditLog {
         self.send(WriterCommand::Write(self.entry(event, fields, None)));
     }
 
+    /// Queues a `renewing` entry, unless this proxy is already deferring the lease's renewals.
+    pub(crate) fn log_first_renewal(&self, lease: &LeaseKey, fields: &JsonEncodedFields) {
+        let is_new = self.renewals.lock().is_new(lease);
+        if is_new {
+            self.log_encoded("renewing", fields.clone());
+        }
+    }
+
     /// Prepares the `renewed` entry for a lease that is now valid for `validity`.
     pub(crate) fn defer_renewal(
         &self,

@@ -35,6 +35,11 @@ impl DeferredRenewals {
         None
     }
 
+    /// Returns whether the lease has no deferred entry yet, and there is room for one.
+    pub(super) fn is_new(&self, lease: &LeaseKey) -> bool {
+        self.0.len() < MAX_DEFERRED && !self.0.contains_key(lease)
+    }
+
     /// Drops the entry of a lease whose end has an entry of its own.
     pub(super) fn cancel(&mut self, lease: &LeaseKey) {
         self.0.remove(lease);
