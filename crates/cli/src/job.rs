@@ -17,6 +17,10 @@ use redlockd_format::holder::{held_for, hold_terms, owner_label, reason_suffix};
 use redlockd_format::job::{Marker, PeriodState};
 use redlockd_format::lock;
 
+/// The last line of the text for a name without markers, which may be another kind of job.
+const SCOPE_LINE: &str =
+    "  `job` checks only `redlockd run --once-per`, and not --at-most-every or at_most_every";
+
 /// Arguments of `redlockd job`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -27,7 +31,8 @@ Examples:
   # Check that today's run succeeded, or yesterday's until 06:00
   redlockd job report --once-per day --due 06:00
 
-Pass the same --once-per and --time-zone as to `redlockd run`.
+Pass the same --once-per and --time-zone as to `redlockd run`. Jobs with --at-most-every, or with a library's \
+at_most_every, store no result, so this command cannot check them.
 
 Exit codes: 0 if the period that was last due is done, 1 if it is not, 69 if no proxy responds, 77 if permission was \
 denied.")]
@@ -117,6 +122,7 @@ pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
     if !(is_ok && args.quiet) {
         let outcome = if is_ok { "ok" } else { "overdue" };
         let holder = lock::holder(&lock);
+        let has_no_marker = previous.marker.is_none() && current.marker.is_none();
         let fields = JsonObject::new()
             .text("outcome", outcome)
             .text("name", &args.name)
@@ -127,10 +133,17 @@ pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
 
         args.client.try_print(fields, || {
             let name = text::name(&args.name);
+            if let Some(hold) = holder.filter(|_| has_no_marker).and_then(hold_text) {
+                return only_hold_text(&args.name, [&previous, &current], &hold);
+            }
+
             let state = checked.state.name();
             let head = format!("{outcome}: {name}, period {}: {state}", checked.label);
             let mut lines = vec![head, previous.line(), current.line()];
             lines.extend(holder.map(holder_line));
+            if has_no_marker {
+                lines.push(SCOPE_LINE.to_owned());
+            }
             lines.join("\n")
         })?;
     }
@@ -163,12 +176,29 @@ fn holder_json(holder: &Holder) -> JsonObject {
 /// Describes the holder of the job's lock.
 fn holder_line(holder: &Holder) -> String {
     let owner = owner_label(&holder.owner);
-    match from_proto(holder.hold_ends_in) {
-        Some(left) => format!("  paused by {owner} {}", hold_terms(left, &holder.reason)),
+    match hold_text(holder) {
+        Some(hold) => format!("  paused {hold}"),
         None => {
             format!("  running{} by {owner}{}", held_for(holder), reason_suffix(&holder.reason))
         }
     }
+}
+
+/// Describes the owner, the end and the reason of a hold. Returns `None` for a plain lease.
+fn hold_text(holder: &Holder) -> Option<String> {
+    let terms = hold_terms(from_proto(holder.hold_ends_in)?, &holder.reason);
+    Some(format!("by {} {terms}", owner_label(&holder.owner)))
+}
+
+/// Describes a name that has a hold but no marker. The hold can be a pause, or the result of a
+/// successful run with `at_most_every`, so the text claims neither.
+fn only_hold_text(name: &str, [previous, current]: [&PeriodReport; 2], hold: &str) -> String {
+    format!(
+        "no marker: {}, periods {} and {}\n  its lock has a hold {hold}\n{SCOPE_LINE}",
+        text::name(name),
+        previous.label,
+        current.label
+    )
 }
 
 #[cfg(test)]

@@ -122,3 +122,21 @@ async fn a_marker_states_the_end_of_its_period_in_every_time_zone() {
         assert_eq!(reason.len(), "succeeded at 2026-12-27T02:00:00Z".len(), "{reason}");
     }
 }
+
+#[tokio::test]
+async fn a_job_with_at_most_every_is_not_called_missed_or_paused() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+
+    // Only the longer time needs a long hold.
+    for (name, interval) in [("daily", "22h"), ("often", "4m")] {
+        machine.attempt(&format!("{name} --at-most-every {interval} --owner web-1"));
+        let CommandOutput { code, stdout, .. } = machine.job(&format!("{name} --once-per day"));
+        assert_eq!(code, CONFLICT);
+        assert_contains(
+            &stdout,
+            &["no marker", "hold by web-1 until", "only `redlockd run --once"],
+        );
+        assert!(!stdout.contains("missed") && !stdout.contains("paused"), "{stdout}");
+    }
+}
