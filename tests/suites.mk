@@ -59,10 +59,10 @@ test-generated:
 ## test-alerts: Test the Prometheus alert rules, also with Prometheus 3 if apt can install it
 test-alerts: $(PROMTOOL_3)
 	@tools/need promtool=prometheus
-	promtool check rules deploy/prometheus/alerts.yml
+	promtool check rules deploy/prometheus/*alerts.yml
 	promtool check config deploy/prometheus/prometheus.yml
-	promtool test rules deploy/prometheus/alerts_test.yml
-	[ ! -x $(PROMTOOL_3) ] || $(PROMTOOL_3) test rules deploy/prometheus/alerts_test.yml
+	promtool test rules deploy/prometheus/*_test.yml
+	[ ! -x $(PROMTOOL_3) ] || $(PROMTOOL_3) test rules deploy/prometheus/*_test.yml
 
 ## test-tools: Test tools/need and the Makefile with stand-ins for other programs
 test-tools:

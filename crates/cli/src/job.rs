@@ -10,11 +10,13 @@ use redlock_proto::Holder;
 use redlock_types::text;
 
 use crate::calendar::{self, Calendar, CalendarUnit, Period, parse_time_of_day, parse_time_zone};
+use crate::job_metrics::JobMetrics;
 use crate::json::{JsonObject, millis, timestamp};
-use crate::{CliError, ClientArgs, ExitCode, hold_lookup, marker};
+use crate::wall_time::wall_clock;
+use crate::{CliError, ClientArgs, ExitCode, hold_lookup, marker, output};
 use redlockd_format::duration::from_proto;
 use redlockd_format::holder::{held_for, hold_terms, owner_label, reason_suffix};
-use redlockd_format::job::{Marker, PeriodState};
+use redlockd_format::job::{Marker, PeriodState, RunResult};
 use redlockd_format::lock;
 
 /// The last line of the text for a name without markers, which may be another kind of job.
@@ -52,6 +54,10 @@ pub struct JobArgs {
     /// Print nothing if the check passes
     #[arg(short, long)]
     quiet: bool,
+    /// Print the result as Prometheus metrics, for node_exporter's textfile collector. An overdue
+    /// job then has exit code 0
+    #[arg(long, conflicts_with_all = ["quiet", "output"])]
+    metrics: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -69,9 +75,13 @@ impl PeriodReport {
         Self { label: period.label, state: marker.as_ref().map_or(unmarked, Marker::state), marker }
     }
 
+    fn result(&self) -> Option<RunResult> {
+        self.marker.as_ref()?.result()
+    }
+
     fn json(&self) -> JsonObject {
         let holder = self.marker.as_ref().map(|marker| &marker.holder);
-        let result = self.marker.as_ref().and_then(Marker::result);
+        let result = self.result();
         JsonObject::new()
             .text("period", &self.label)
             .text("state", self.state.name())
@@ -95,7 +105,7 @@ impl PeriodReport {
 }
 
 /// Prints the previous and the current period of a job. Returns exit code 1 unless the period that
-/// was last due is done.
+/// was last due is done, or the result is printed as metrics.
 pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
     let calendar = Calendar::new(args.once_per, args.time_zone.clone())?;
     let now = calendar::now()?;
@@ -119,6 +129,20 @@ pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
 
     let checked = if is_due { &current } else { &previous };
     let is_ok = !matches!(checked.state, PeriodState::Missed | PeriodState::Failed);
+    if args.metrics {
+        let results = [&previous, &current].into_iter().filter_map(PeriodReport::result);
+        let last_success =
+            results.filter(|result| result.exit_code == 0).map(|result| result.ended_at).max();
+        let metrics = JobMetrics {
+            name: &args.name,
+            is_overdue: !is_ok,
+            checked_at: wall_clock(),
+            last_success,
+        };
+        output::lines(&metrics.text()).map_err(CliError::output)?;
+        return Ok(ExitCode::DONE);
+    }
+
     if !(is_ok && args.quiet) {
         let outcome = if is_ok { "ok" } else { "overdue" };
         let holder = lock::holder(&lock);

@@ -140,3 +140,27 @@ async fn a_job_with_at_most_every_is_not_called_missed_or_paused() {
         assert!(!stdout.contains("missed") && !stdout.contains("paused"), "{stdout}");
     }
 }
+
+#[tokio::test]
+async fn the_metrics_report_a_missed_run_and_the_last_success() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+    let gauges = |time| {
+        let checked = machine.at(time).job("report --once-per day --due 06:00 --metrics");
+        assert_succeeded(&checked);
+        ["overdue", "last_success_timestamp_seconds"].map(|gauge| {
+            let series = format!("redlock_job_{gauge}{{lock=\"report\"}} ");
+            checked.stdout.lines().find_map(|line| line.strip_prefix(&series)?.parse::<u64>().ok())
+        })
+    };
+    assert_eq!(gauges("2026-12-27 01:00:00"), [Some(1), None]);
+
+    machine.at("2026-12-27 02:00:00").attempt("report --once-per day");
+    let shown = objects(&machine.job("report --once-per day -o json"));
+    let ended_at = humantime::parse_rfc3339(shown[0]["current"]["ended_at"].as_str().unwrap());
+    let success = ended_at.unwrap().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+    assert_eq!(gauges("2026-12-28 04:00:00"), [Some(0), Some(success)]);
+
+    machine.run("report --once-per day --also-after-failure", "exit 7");
+    assert_eq!(gauges("2026-12-28 05:00:00"), [Some(1), Some(success)]);
+}
