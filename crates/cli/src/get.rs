@@ -38,9 +38,11 @@ pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
         .call(async |calls| LockServiceClient::new(calls).get(request.clone()).await)
         .await?;
     let state = response.state.as_ref().ok_or_else(unexpected_response)?;
-    let head = format!("{}: {}", outcome_name(Some(state)), text::name(&args.name));
-
     let lock = LockDescription::new(&args.name, &response);
+    let is_only_blocked = lock.is_blocked && lock.occupancy == Occupancy::Free;
+    let outcome = if is_only_blocked { "blocked" } else { outcome_name(Some(state)) };
+    let head = format!("{outcome}: {}", text::name(&args.name));
+
     let (fields, head, lock) = match args.slots {
         Some(slots @ 2..) => (
             semaphore_json(&args.name, slots, &response),
@@ -73,6 +75,8 @@ fn lock_text(head: String, lock: &LockDescription<'_>, votes: &[NodeVote]) -> St
     if let Some(lease) = &lock.subtree {
         let head = format!("held: {} and its subtree", text::name(&lease.name));
         lines.extend(exclusive_holder_lines(&head, lease).iter().map(|line| below(line)));
+    } else if lock.is_blocked {
+        lines.push(below(lock::HIDDEN_SUBTREE));
     }
     lines.extend(wait_queue_lines(lock));
     lines.extend(votes.iter().map(vote_text));

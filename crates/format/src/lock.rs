@@ -10,6 +10,10 @@ use redlock_types::text;
 use super::duration::{format_duration, format_proto_duration, from_proto};
 use super::holder::{end_time, lease_state, reason_text};
 
+/// The description of a subtree lock that blocks a name, for a caller who may not see that lock.
+pub const HIDDEN_SUBTREE: &str =
+    "a subtree lock is held on a parent that you do not have permission to see";
+
 /// The way in which a lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occupancy {
@@ -34,6 +38,8 @@ pub struct LockDescription<'a> {
     pub leases: Vec<Lease<'a>>,
     /// The subtree lock on an ancestor, which blocks this name.
     pub subtree: Option<Lease<'a>>,
+    /// Whether a subtree lock blocks this name. `subtree` lacks it if the caller may not see it.
+    pub is_blocked: bool,
     /// The number of waiters at all proxies.
     pub waiters: usize,
     /// The waiters that have waited longest.
@@ -60,7 +66,8 @@ impl<'a> LockDescription<'a> {
 
         let waiters = response.line.len().max(response.total_waiters as usize);
         let GetResponse { line: queue, leases_below, .. } = response;
-        Self { name, occupancy, leases, subtree, waiters, queue, leases_below: *leases_below }
+        let (is_blocked, leases_below) = (response.tree.is_some(), *leases_below);
+        Self { name, occupancy, leases, subtree, is_blocked, waiters, queue, leases_below }
     }
 
     /// Replaces the leases with those in `semaphore`, the response to a `Get` with slots.

@@ -68,13 +68,7 @@ impl Api {
             self.waiters_for(name, authorizer)
         );
         let status = status?;
-        let mut related = related?;
-        if let Some((ancestor, _)) = &related.above
-            && let Some(permissions) = authorizer.visibility()
-            && !permissions.allow(Permission::See, ancestor.as_str())
-        {
-            related.above = None;
-        }
+        let related = related?;
 
         let outcome =
             if status.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
@@ -85,6 +79,13 @@ impl Api {
         if let Some(proto::get_response::State::Held(held)) = &mut response.state {
             held.hold_left = hold_left.map(proto::proto_duration);
             held.released = is_released;
+        }
+        // An acquire would reveal that the name is blocked, but not by whom.
+        if let Some(tree) = &mut response.tree
+            && let Some(permissions) = authorizer.visibility()
+            && !permissions.allow(Permission::See, &tree.name)
+        {
+            *tree = proto::TreeHolder::default();
         }
         response.total_waiters = queue.waiters.max(response.waiters);
         Ok((response, outcome))

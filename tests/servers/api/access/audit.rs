@@ -283,8 +283,12 @@ async fn get_hides_an_ancestor_without_auditing_a_denial() {
     until("the ancestor", async || get_as("worker").contains("stocktaker").then_some(())).await;
 
     let shown = get_as("public");
-    assert_contains(&shown, &["free"]);
-    assert!(!shown.contains("stocktaker"), "{shown}");
+    assert_contains(&shown, &["blocked: //stock/eu", "a parent that you do not have permission"]);
+    let json = access.run_as(&proxy, "public", &["get", "//stock/eu", "-o", "json"]).stdout;
+    assert_contains(&json, &[r#""tree":{"name":""}"#]);
+    for output in [shown, json] {
+        assert!(!output.replace("//stock/eu", "").contains("stock"), "{output}");
+    }
 
     // A shutdown flushes the audit log.
     proxy.process.signal(Signal::SIGTERM);
