@@ -38,7 +38,8 @@ pub fn kind_name(event: &HistoryEvent) -> String {
 /// recorded the event.
 pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
     use HistoryEventKind::{
-        Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked, Unspecified,
+        Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked, Unrenewed,
+        Unspecified,
     };
 
     let lasted = duration(event.lasted);
@@ -59,7 +60,7 @@ pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
             format!("{waited}, the last of {} refused requests in a row", event.count),
         ),
         Refused => ("to".to_owned(), waited.to_owned()),
-        Unspecified => ("for".to_owned(), String::new()),
+        Unrenewed | Unspecified => ("for".to_owned(), String::new()),
     };
 
     let detail = match event.kind() {

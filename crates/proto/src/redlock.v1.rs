@@ -571,7 +571,8 @@ pub mod get_response {
         Free(super::Free),
     }
 }
-/// Holder of a subtree lock, which covers a path and all names below it.
+/// Holder of a subtree lock, which covers a path and all names below it. Both fields are empty if the
+/// caller of `Get` may not see the path.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TreeHolder {
     /// Path at the root of the locked subtree.
@@ -3642,6 +3643,14 @@ pub struct ContendedLock {
     /// Number of acquires that ended as `contended`, with or without a wait.
     #[prost(uint64, tag = "2")]
     pub refusals: u64,
+    /// The caller that the lock has refused most often. This is its identity if it has one that this
+    /// caller may see in `RecentActivity.callers`. Otherwise, it is its owner label without the process
+    /// ID, or empty if it set none.
+    #[prost(string, tag = "3")]
+    pub most_refused: ::prost::alloc::string::String,
+    /// Number of the refusals of `most_refused`. 0 if that caller is unknown.
+    #[prost(uint64, tag = "4")]
+    pub most_refused_count: u64,
 }
 /// Number of requests from one caller.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3876,15 +3885,18 @@ pub enum HistoryEventKind {
     /// A lease had ended or could no longer be renewed, and its holder was notified. `detail` gives
     /// the reason.
     Lost = 5,
-    /// A lease reached its expiry without being released or renewed through this proxy. It may have
-    /// been released or renewed through another proxy: check that proxy's history. Not recorded for
-    /// shared locks, and tracked for at most 4,096 leases at a time.
+    /// A lease reached its expiry. The nodes still stored it within its last second, without a further
+    /// renewal. Not recorded for shared locks, and tracked for at most 4,096 leases at a time.
     Expired = 6,
     /// A lease was revoked through this proxy.
     Revoked = 7,
     /// A caller's wait ended without a grant. Consecutive refusals are merged into the last one, and
     /// `count` gives their number.
     Refused = 8,
+    /// A lease is no longer renewed through this proxy, and the nodes did not confirm an expiry. It may
+    /// have been released or renewed through another proxy: check that proxy's history. Before version
+    /// 0.3.0, this was reported as HISTORY_EVENT_KIND_EXPIRED.
+    Unrenewed = 9,
 }
 impl HistoryEventKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3902,6 +3914,7 @@ impl HistoryEventKind {
             Self::Expired => "HISTORY_EVENT_KIND_EXPIRED",
             Self::Revoked => "HISTORY_EVENT_KIND_REVOKED",
             Self::Refused => "HISTORY_EVENT_KIND_REFUSED",
+            Self::Unrenewed => "HISTORY_EVENT_KIND_UNRENEWED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3916,6 +3929,7 @@ impl HistoryEventKind {
             "HISTORY_EVENT_KIND_EXPIRED" => Some(Self::Expired),
             "HISTORY_EVENT_KIND_REVOKED" => Some(Self::Revoked),
             "HISTORY_EVENT_KIND_REFUSED" => Some(Self::Refused),
+            "HISTORY_EVENT_KIND_UNRENEWED" => Some(Self::Unrenewed),
             _ => None,
         }
     }

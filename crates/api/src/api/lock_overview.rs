@@ -123,6 +123,7 @@ impl Api {
         let contended = contended.into_iter().map(|(name, refusals)| proto::ContendedLock {
             name: name.as_str().to_owned(),
             refusals,
+            ..Default::default()
         });
         let callers = callers.into_iter().map(|RankedCaller { caller, requests, rejections }| {
             proto::CallerActivity { caller, requests, rejections }

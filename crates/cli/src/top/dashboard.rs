@@ -371,7 +371,11 @@ mod tests {
     /// Returns the overview of a proxy at which each of `refusals` belongs to one lock. All such
     /// proxies have the same hostname and port.
     fn with_refusals(proxy_id: &str, refusals: &[u64]) -> OverviewResponse {
-        let lock = |(number, &refusals)| ContendedLock { name: format!("hot{number}"), refusals };
+        let lock = |(number, &refusals)| ContendedLock {
+            name: format!("hot{number}"),
+            refusals,
+            ..Default::default()
+        };
         let activity = RecentActivity {
             contended: refusals.iter().enumerate().map(lock).collect(),
             callers: vec![CallerActivity { caller: "ci\x1b".into(), requests: 9, rejections: 4 }],
