@@ -196,6 +196,35 @@ async fn a_viewer_sees_only_its_own_locks_and_identity() {
 }
 
 #[tokio::test]
+async fn a_lock_names_the_identity_or_else_the_owner_that_it_refuses_most() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[
+        ("worker", "lock = ['*']"),
+        ("public", "lock = ['*']"),
+        ("oncall", "lock = ['*']\noperate = true"),
+    ]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let acquire = |identity, owner| {
+        access.run_as(&proxy, identity, &["acquire", "hot", "--ttl", "200s", "--owner", owner]).code
+    };
+
+    assert_eq!(acquire("oncall", "holder"), 0);
+    for owner in ["poller@web-1:1", "poller@web-1:2", "poller@web-1:3"] {
+        assert_eq!(acquire("worker", owner), 1);
+    }
+    for _ in 0..2 {
+        assert_eq!(acquire("public", "batch@web-2:1"), 1);
+    }
+
+    for (viewer, caller) in [("oncall", "worker"), ("worker", "worker"), ("public", "poller@web-1")]
+    {
+        let lock = &activity(&proxy, viewer, "").await.contended[0];
+        assert_eq!((&*lock.most_refused, lock.most_refused_count, lock.refusals), (caller, 3, 5));
+    }
+}
+
+#[tokio::test]
 async fn identities_are_published_only_on_protected_metrics() {
     let cluster = Deployment::nodes(1).patient().bootstrap().await;
     let access = access_with_a_rate_limit();
@@ -229,6 +258,10 @@ async fn top_adds_up_the_listed_proxies_and_names_a_missing_one() {
     let words = Vec::from_iter(str::from_utf8(&output.stdout).unwrap().split_whitespace());
     assert_contains(
         &words.join(" "),
-        &[&format!("{down} are missing"), "At 2 of 3 proxies", "CONTENDED LOCK REFUSED hot 3 "],
+        &[
+            &format!("{down} are missing"),
+            "At 2 of 3 proxies",
+            "REFUSED hot an unlabelled client 3 ",
+        ],
     );
 }

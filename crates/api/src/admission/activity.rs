@@ -4,12 +4,14 @@
 //! ranking.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use redlock_types::owner::owner_without_pid;
 use redlockd_cluster::coordinator::acquire::request::AcquireRequest;
 use redlockd_engine::inspection::recent_counts::RecentCounts;
-use redlockd_engine::lease::LockName;
+use redlockd_engine::lease::{LockName, OwnerLabel};
 use redlockd_redis::metrics::PrefixSet;
 use tokio::time::Instant;
 
@@ -56,6 +58,36 @@ pub(crate) struct RankedCaller {
     pub rejections: u64,
 }
 
+/// One row of the ranking of locks.
+pub(crate) struct RankedLock {
+    pub name: LockName,
+    pub refusals: u64,
+    /// The caller with the most refusals and their number, or `None` if every caller is too rare.
+    pub most_refused: Option<(String, u64)>,
+}
+
+/// A caller that a lock has refused.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RefusedCaller {
+    identity: Option<String>,
+    /// The owner label without its process ID, or an empty string.
+    owner: String,
+}
+
+impl RefusedCaller {
+    pub(crate) fn new(identity: Option<&str>, owner: Option<&OwnerLabel>) -> Self {
+        let owner = owner_without_pid(owner.map_or("", OwnerLabel::as_str));
+        Self { identity: identity.map(str::to_owned), owner: owner.to_owned() }
+    }
+}
+
+/// The refusals are counted twice, so that a lock with thousands of rare callers keeps its rank.
+#[derive(Default)]
+struct RefusalCounts {
+    by_lock: RecentCounts<LockName>,
+    by_caller: RecentCounts<(LockName, RefusedCaller)>,
+}
+
 #[derive(Default)]
 struct CallerCounts {
     requests: RecentCounts<String>,
@@ -65,7 +97,7 @@ struct CallerCounts {
 /// The recent refusals per lock, and the recent requests per caller.
 pub(crate) struct Activity {
     started: Instant,
-    refusals: Mutex<RecentCounts<LockName>>,
+    refusals: Mutex<RefusalCounts>,
     callers: Mutex<CallerCounts>,
     /// The callers that have unranked requests.
     active: Mutex<Vec<CallerResourceUsage>>,
@@ -74,6 +106,7 @@ pub(crate) struct Activity {
 /// An acquire for which a `contended` response is a refusal.
 pub(crate) struct RefusableAcquire {
     pub name: LockName,
+    pub owner: Option<OwnerLabel>,
     /// The prefixes in whose series the refusal counts.
     pub prefixes: PrefixSet,
 }
@@ -82,7 +115,11 @@ impl RefusableAcquire {
     /// Returns `None` if the request only confirms a cancellation, or if its caller goes on waiting.
     pub(crate) fn new(request: &AcquireRequest, prefixes: PrefixSet) -> Option<Self> {
         let is_final = !request.options.abandon && request.options.further_wait.is_zero();
-        is_final.then(|| Self { name: request.name.clone(), prefixes })
+        is_final.then(|| Self {
+            name: request.name.clone(),
+            owner: request.owner.clone(),
+            prefixes,
+        })
     }
 }
 
@@ -97,8 +134,10 @@ impl Activity {
     }
 
     /// Counts an acquire that the lock `name` has refused.
-    pub(crate) fn count_refusal(&self, name: &LockName, now: Instant) {
-        self.refusals.lock().add(name.clone(), 1, now - self.started);
+    pub(crate) fn count_refusal(&self, name: &LockName, caller: RefusedCaller, now: Instant) {
+        let (mut counts, now) = (self.refusals.lock(), now - self.started);
+        counts.by_lock.add(name.clone(), 1, now);
+        counts.by_caller.add((name.clone(), caller), 1, now);
     }
 
     /// Counts a completed request of `caller`.
@@ -127,18 +166,36 @@ impl Activity {
     }
 
     /// Returns the locks with the most refusals, among those that `is_shown` selects.
+    ///
+    /// A caller is named by its identity if `is_identity_shown` accepts that, or else by its owner.
     pub(crate) fn contended_locks(
         &self,
         now: Instant,
         is_shown: impl Fn(&str) -> bool,
-    ) -> Vec<(LockName, u64)> {
-        let totals = self.refusals.lock().totals(now - self.started);
+        is_identity_shown: impl Fn(&str) -> bool,
+    ) -> Vec<RankedLock> {
+        let (totals, by_caller) = {
+            let (counts, now) = (self.refusals.lock(), now - self.started);
+            (counts.by_lock.totals(now), counts.by_caller.totals(now))
+        };
 
         let mut locks =
             Vec::from_iter(totals.into_iter().filter(|(name, _)| is_shown(name.as_str())));
         locks.sort_by_key(|(_, refusals)| Reverse(*refusals));
         locks.truncate(MAX_RANKED);
-        locks
+
+        let most_refused = |lock: &LockName| {
+            let mut counts = BTreeMap::<&String, u64>::new();
+            for ((_, caller), count) in by_caller.iter().filter(|((name, _), _)| name == lock) {
+                let identity = caller.identity.as_ref().filter(|it| is_identity_shown(it));
+                *counts.entry(identity.unwrap_or(&caller.owner)).or_default() += count;
+            }
+            let (caller, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+            Some((caller.clone(), count))
+        };
+        let ranked =
+            |(name, refusals)| RankedLock { most_refused: most_refused(&name), name, refusals };
+        locks.into_iter().map(ranked).collect()
     }
 
     /// Returns the callers with the most rejections and then requests, among those that `is_shown`

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 pub(crate) mod activity;
 
-use activity::{Activity, RefusableAcquire, UnreportedRequests};
+use activity::{Activity, RefusableAcquire, RefusedCaller, UnreportedRequests};
 
 /// Maximum number of open sessions per proxy.
 pub(crate) const MAX_SESSIONS: usize = 100_000;
@@ -411,8 +411,14 @@ impl AdmissionControl {
     }
 
     /// Counts an acquire that the lock `blocking` has refused, in the ranking and the metrics.
-    pub(crate) fn count_refusal(&self, acquire: &RefusableAcquire, blocking: &LockName) {
-        self.activity.count_refusal(blocking, self.env.now());
+    pub(crate) fn count_refusal(
+        &self,
+        acquire: &RefusableAcquire,
+        identity: Option<&str>,
+        blocking: &LockName,
+    ) {
+        let caller = RefusedCaller::new(identity, acquire.owner.as_ref());
+        self.activity.count_refusal(blocking, caller, self.env.now());
         self.metrics.prefixes().count_acquire(acquire.prefixes, RequestOutcome::Contended);
     }
 

@@ -107,23 +107,29 @@ impl Api {
         authorizer: &CallerAuthorizer,
     ) -> proto::RecentActivity {
         let (activity, now) = (self.admission.activity(), self.router.now());
-        let contended = activity.contended_locks(now, |name| {
+        let is_lock_shown = |name: &str| {
             name.starts_with(prefix.as_str())
                 && seen_by
                     .as_ref()
                     .is_none_or(|permissions| permissions.allow(Permission::See, name))
-        });
+        };
 
         let own_identity_only = !sees_cluster(authorizer);
         let viewer = authorizer.identity().ok().flatten();
-        let callers = activity.busiest_callers(now, |caller| {
+        let is_caller_shown = |caller: &str| {
             !own_identity_only || viewer.as_ref().is_some_and(|viewer| viewer.name == caller)
-        });
+        };
+        let contended = activity.contended_locks(now, is_lock_shown, is_caller_shown);
+        let callers = activity.busiest_callers(now, is_caller_shown);
 
-        let contended = contended.into_iter().map(|(name, refusals)| proto::ContendedLock {
-            name: name.as_str().to_owned(),
-            refusals,
-            ..Default::default()
+        let contended = contended.into_iter().map(|lock| {
+            let (most_refused, most_refused_count) = lock.most_refused.unwrap_or_default();
+            proto::ContendedLock {
+                name: lock.name.as_str().to_owned(),
+                refusals: lock.refusals,
+                most_refused,
+                most_refused_count,
+            }
         });
         let callers = callers.into_iter().map(|RankedCaller { caller, requests, rejections }| {
             proto::CallerActivity { caller, requests, rejections }

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::state::SharedSessionState;
 use super::{InvalidField, LeaseNumber, SessionManager};
+use crate::access::ANYBODY;
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::activity::RefusableAcquire;
 
@@ -70,7 +71,11 @@ impl<'a> LeaseOperations<'a> {
         if let Err(AcquireError::Contended { name, .. }) = &result
             && let Some(acquire) = refusable
         {
-            self.sessions.admission.count_refusal(acquire, name.as_ref().unwrap_or(&acquire.name));
+            let identity = self.caller.identity().ok().flatten();
+            // All callers without credentials share one identity, which tells none of them apart.
+            let identity = identity.as_ref().map(|it| &*it.name).filter(|name| *name != ANYBODY);
+            let blocking = name.as_ref().unwrap_or(&acquire.name);
+            self.sessions.admission.count_refusal(acquire, identity, blocking);
         }
 
         let outcome = result.as_ref().map_or_else(failure_outcome, |_| RequestOutcome::Granted);

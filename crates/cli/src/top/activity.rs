@@ -26,6 +26,8 @@ pub(super) struct CombinedActivity {
     /// True if a proxy has omitted the other callers.
     pub own_identity_only: bool,
     refusals: BTreeMap<String, u64>,
+    /// For each lock, the refusals of the callers that are the most refused one at some proxy.
+    refused_callers: BTreeMap<String, BTreeMap<String, u64>>,
     /// The rejections and the requests of each caller.
     callers: BTreeMap<String, (u64, u64)>,
 }
@@ -63,6 +65,10 @@ impl CombinedActivity {
         self.own_identity_only |= own_identity_only;
         for lock in contended {
             *self.refusals.entry(lock.name.clone()).or_default() += lock.refusals;
+            if lock.most_refused_count > 0 {
+                let callers = self.refused_callers.entry(lock.name.clone()).or_default();
+                *callers.entry(lock.most_refused.clone()).or_default() += lock.most_refused_count;
+            }
         }
         for caller in callers {
             let (rejections, requests) = self.callers.entry(caller.caller.clone()).or_default();
@@ -74,6 +80,12 @@ impl CombinedActivity {
     /// Returns each lock with its refusals, in descending order.
     pub(super) fn contended_locks(&self) -> Vec<(&String, &u64)> {
         ranked(&self.refusals)
+    }
+
+    /// Returns the caller that `lock` has refused most often, or `None` if no proxy has named one.
+    pub(super) fn most_refused(&self, lock: &str) -> Option<&str> {
+        let (caller, _) = *ranked(self.refused_callers.get(lock)?).first()?;
+        Some(caller)
     }
 
     /// Returns each caller with its rejections and requests, in descending order.

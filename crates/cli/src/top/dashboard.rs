@@ -16,7 +16,7 @@ use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::health::{
     HealthLevel, cluster_label, failing_nodes_first, state_name, summarize_health,
 };
-use redlockd_format::holder::{contested_subtree, holders_cell, reason_suffix};
+use redlockd_format::holder::{contested_subtree, holders_cell, owner_label, reason_suffix};
 use redlockd_format::lock_tables::LockTables;
 
 /// Maximum number of rows per table.
@@ -103,7 +103,7 @@ impl Dashboard {
         let queues = waits.iter().flat_map(|waits| &waits.lines).map(wait_queue);
         board.table(&[larger, smaller], ["WAIT QUEUE", "FIRST WAITER", "WAITED"], queues);
         board.add_lock_tables(overview, [larger, smaller]);
-        board.add_activity(activity, overview.restricted, rest);
+        board.add_activity(activity, overview.restricted, [larger, smaller]);
         board.table(&[rest], ["HELD BY", "LOCKS"], overview.owners.iter().map(share));
 
         let nodes = nodes.into_iter().flat_map(failing_nodes_first).map(node);
@@ -172,8 +172,13 @@ impl Dashboard {
         self.table(&[smaller, larger], ["HOLD", "SET BY", "ENDS IN"], holds.iter().map(hold));
     }
 
-    /// Appends the contended locks and the callers. `width` excludes the last column.
-    fn add_activity(&mut self, activity: &CombinedActivity, is_restricted: bool, width: usize) {
+    /// Appends the contended locks and the callers. `widths` divides the space before the last column.
+    fn add_activity(
+        &mut self,
+        activity: &CombinedActivity,
+        is_restricted: bool,
+        widths: [usize; 2],
+    ) {
         self.gap();
         for (proxy, why) in &activity.missing {
             let text = format!("The refusals and callers of proxy {proxy} are missing: {why}");
@@ -195,17 +200,19 @@ impl Dashboard {
         };
         self.wrapped(LineStyle::Plain, &format!("At {place} in the last minute{ending}"));
 
-        let locks =
-            locks.into_iter().map(|(name, count)| [text::name(name).to_string(), number(*count)]);
-        self.table(&[width], ["CONTENDED LOCK", "REFUSED"], locks);
+        let locks = locks.into_iter().map(|(name, count)| {
+            let caller = activity.most_refused(name).map_or("", owner_label);
+            [text::name(name).to_string(), caller.to_owned(), number(*count)]
+        });
+        self.table(&widths, ["CONTENDED LOCK", "MOST REFUSED CALLER", "REFUSED"], locks);
 
         let head = if activity.own_identity_only { "YOUR IDENTITY" } else { "CALLER" };
         let callers = activity.callers().into_iter().map(|(caller, (rejections, requests))| {
             [caller.clone(), format!("{:>NARROW_COLUMN$}", number(*requests)), number(*rejections)]
         });
         self.table(
-            &[width - 1 - NARROW_COLUMN, NARROW_COLUMN],
-            [head, &format!("{:>NARROW_COLUMN$}", "REQUESTS"), "REJECTED"],
+            &[widths[0] + widths[1] - NARROW_COLUMN, NARROW_COLUMN],
+            [head, &format!("{:>NARROW_COLUMN$}", "REQUESTS"), "OVER A LIMIT"],
             callers,
         );
     }
@@ -374,7 +381,8 @@ mod tests {
         let lock = |(number, &refusals)| ContendedLock {
             name: format!("hot{number}"),
             refusals,
-            ..Default::default()
+            most_refused: format!("at-{proxy_id}"),
+            most_refused_count: refusals,
         };
         let activity = RecentActivity {
             contended: refusals.iter().enumerate().map(lock).collect(),
@@ -434,7 +442,8 @@ mod tests {
         data.activity.add(&with_refusals("a", &[5, 3]));
 
         let text = words(&data);
-        let locks = "At 2 proxies in the last minute: CONTENDED LOCK REFUSED hot1 1,003 hot0 6";
+        let locks = "At 2 proxies in the last minute: CONTENDED LOCK MOST REFUSED CALLER REFUSED \
+                     hot1 at-b 1,003 hot0 at-a 6";
         assert!(text.contains(locks) && text.contains(" 18 8 "), "{text}");
         assert!(!text.contains('\x1b'), "{text:?}");
     }
