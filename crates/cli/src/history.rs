@@ -209,8 +209,7 @@ impl ProxyHistory {
 
 /// Merges the lock events of all proxies in chronological order.
 ///
-/// Omits "lease expired" events that other events contradict, because a proxy does not observe an
-/// expiry and only infers it.
+/// Omits the `unrenewed` and `expired` events of a lease that has continued at another proxy.
 fn merge_events(all: &[ProxyHistory]) -> Vec<TimedEvent<'_>> {
     let events: Vec<TimedEvent<'_>> = all.iter().flat_map(ProxyHistory::events).collect();
     let mut merged: Vec<TimedEvent<'_>> =
@@ -219,14 +218,14 @@ fn merge_events(all: &[ProxyHistory]) -> Vec<TimedEvent<'_>> {
     merged
 }
 
-/// Returns whether a "lease expired" event is probably false and should be hidden.
+/// Returns whether other events supersede an `unrenewed` or `expired` event.
 ///
-/// A proxy assumes that a lease has expired when it sees no further activity. However, the client
-/// might have moved the lease to another proxy, or released it there.
+/// The client may have moved the lease to another proxy, or released it there. A proxy of version
+/// 0.2.0 reports even that as an expiry.
 fn is_unconfirmed_expiry(expired: &TimedEvent<'_>, all: &[TimedEvent<'_>]) -> bool {
-    use HistoryEventKind::{Adopted, Expired, Granted, HandedOver, Released};
+    use HistoryEventKind::{Adopted, Expired, Granted, HandedOver, Released, Unrenewed};
     let lease = &expired.event.lease;
-    if expired.event.kind() != Expired {
+    if !matches!(expired.event.kind(), Expired | Unrenewed) {
         return false;
     }
 
@@ -241,8 +240,8 @@ fn is_unconfirmed_expiry(expired: &TimedEvent<'_>, all: &[TimedEvent<'_>]) -> bo
     for other in all.iter().filter(|other| other.event.lease == *lease) {
         match other.event.kind() {
             Released => return true,
-            Expired if other.at > expired.at => return true,
-            Expired => {
+            Expired | Unrenewed if other.at > expired.at => return true,
+            Expired | Unrenewed => {
                 expired_at.insert(other.proxy);
             }
             Granted | HandedOver | Adopted => {
@@ -357,7 +356,11 @@ mod tests {
 
     #[test]
     fn lease_continued_at_another_proxy_is_not_reported_as_expired() {
-        use HistoryEventKind::{Adopted, Expired, Granted, Released};
+        use HistoryEventKind::{Adopted, Expired, Granted, Released, Unrenewed};
+        let moved = [("p", Granted, "1", 30), ("p", Unrenewed, "1", 20), ("q", Released, "1", 25)];
+        assert_eq!(kinds(&events(&moved[..2])), ["p granted", "p unrenewed"]);
+        assert_eq!(kinds(&events(&moved)), ["p granted", "q released"]);
+
         let expired = [("p", Granted, "1", 30), ("p", Expired, "1", 20)];
         assert_eq!(kinds(&events(&expired)), ["p granted", "p expired"]);
         let with = |more: &[(&'static str, HistoryEventKind, &'static str, i64)]| {

@@ -60,18 +60,23 @@ pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
             format!("{waited}, the last of {} refused requests in a row", event.count),
         ),
         Refused => ("to".to_owned(), waited.to_owned()),
-        Unrenewed | Unspecified => ("for".to_owned(), String::new()),
+        Unrenewed => ("renewed here for".to_owned(), String::new()),
+        Unspecified => ("for".to_owned(), String::new()),
     };
 
     let detail = match event.kind() {
         // The detail of an adoption is the previous lease ID, which serves only to merge histories.
         Adopted => String::new(),
         Lost => event.detail.replace('_', " "),
+        Unrenewed => format!("it may have been renewed or released at a proxy other than {proxy}"),
         _ => event.detail.clone(),
     };
 
-    let is_kept = event.kind() == Released && !detail.is_empty();
-    let kind = if is_kept { "kept".to_owned() } else { kind_name(event).replace('_', " ") };
+    let kind = match event.kind() {
+        Released if !detail.is_empty() => "kept".to_owned(),
+        Unrenewed => "no longer".to_owned(),
+        _ => kind_name(event).replace('_', " "),
+    };
     EventText { kind, before_owner, after_owner, detail }
 }
 
@@ -84,7 +89,7 @@ mod tests {
     #[test]
     fn every_kind_of_event_is_described() {
         use HistoryEventKind::{
-            Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked,
+            Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked, Unrenewed,
         };
         for (kind, ms, count, detail, expected) in [
             (Granted, 99, 1, "", "granted to ann, token 7 []"),
@@ -95,6 +100,14 @@ mod tests {
             (Released, 3, 1, "until noon", "kept by ann after 3ms [until noon]"),
             (Lost, 5_000, 1, "not_held", "lost by ann after 5s [not held]"),
             (Expired, 9_999, 1, "", "expired for ann after 9.9s []"),
+            (
+                Unrenewed,
+                9_999,
+                1,
+                "",
+                "no longer renewed here for ann [it may have been renewed or released at a proxy \
+                 other than p]",
+            ),
             (Revoked, 5_000, 1, "by ops: job_1", "revoked from ann [by ops: job_1]"),
             (Refused, 2, 1, "held", "refused to ann [held]"),
             (

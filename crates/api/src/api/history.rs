@@ -66,6 +66,7 @@ fn event(entry: HistoryEntry) -> proto::HistoryEvent {
         LockActivityKind::Released => proto::HistoryEventKind::Released,
         LockActivityKind::Lost => proto::HistoryEventKind::Lost,
         LockActivityKind::Expired => proto::HistoryEventKind::Expired,
+        LockActivityKind::Unrenewed => proto::HistoryEventKind::Unrenewed,
         LockActivityKind::Revoked => proto::HistoryEventKind::Revoked,
         LockActivityKind::Refused => proto::HistoryEventKind::Refused,
     };

@@ -26,8 +26,10 @@ pub enum LockActivityKind {
     Released,
     /// The lease was found to have ended, or could no longer be renewed.
     Lost,
-    /// The lease reached the end of its TTL without a release or renewal.
+    /// The lease reached the end of its TTL without a release or renewal, as the nodes confirmed.
     Expired,
+    /// The lease is no longer renewed through this proxy, and its end is unknown.
+    Unrenewed,
     /// An operator revoked the lease.
     Revoked,
     /// A caller's wait ended without the lock.

@@ -125,9 +125,9 @@ async fn expiry_is_recorded_before_the_next_grant() {
     let deployment = Deployment::nodes(3).patient().start().await;
     let proxy = &deployment.proxy;
 
-    granted(&mut proxy.client().await, request_by("ann", "a", 1, 0)).await;
-    let bob = granted(&mut proxy.client().await, request_by("bob", "a", 1, 30_000)).await;
-    renew(&mut proxy.client().await, &bob.lock_id, seconds(1)).await;
+    granted(&mut proxy.client().await, request_by("ann", "a", 2, 0)).await;
+    let bob = granted(&mut proxy.client().await, request_by("bob", "a", 2, 30_000)).await;
+    renew(&mut proxy.client().await, &bob.lock_id, seconds(2)).await;
 
     let all = events(proxy, "a", 4).await;
     assert_eq!(
@@ -141,7 +141,27 @@ async fn expiry_is_recorded_before_the_next_grant() {
     );
 
     let held = std_duration(all[1].lasted);
-    assert!(held >= Duration::from_millis(900) && held < Duration::from_millis(1_200), "{held:?}");
+    assert!(
+        held >= Duration::from_millis(1_900) && held < Duration::from_millis(2_200),
+        "{held:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_lease_that_continues_at_another_proxy_is_not_recorded_as_expired() {
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let other = cluster.proxy().start().await;
+    let (mut here, mut there) = (proxy.client().await, other.client().await);
+
+    let released = granted(&mut here, request_by("ann", "released", 3, 0)).await;
+    release(&mut there, &released.lock_id).await;
+    let renewed = granted(&mut here, request_by("ann", "renewed", 3, 0)).await;
+    renew(&mut there, &renewed.lock_id, seconds(60)).await;
+
+    for name in ["released", "renewed"] {
+        let all = events(&proxy, name, 2).await;
+        assert_eq!(kinds_and_owners(&all), [(Kind::Granted, "ann"), (Kind::Unrenewed, "ann")]);
+    }
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::admission::permissions::{Permission, PermissionSet};
 use redlockd_engine::fencing::Token;
+use redlockd_engine::inspection::expiry_evidence::ExpiryEvidence;
 use redlockd_engine::inspection::lock_history::{
     LockActivity, LockActivityKind, LockEventSubject, RecentLockEvents,
 };
@@ -29,6 +30,7 @@ use crate::coordinator::lease_cache::EndedLease;
 use crate::coordinator::lock_id::LockId;
 
 mod event;
+mod expiry_reads;
 
 pub(crate) use event::WithHold;
 pub use event::{LeaseEvent, LeaseObserver, LeaseRecord, LeaseRef, RevocationDetails};
@@ -343,16 +345,20 @@ impl Coordinator {
         }
     }
 
-    /// Records the expiry of a lease that was neither released nor renewed through this proxy.
+    /// Records the end of the TTL of a lease that was neither released nor renewed through this proxy.
     pub(in crate::coordinator) fn record_expiry(
         &self,
-        EndedLease { name, value, token, granted_at, at }: EndedLease,
+        EndedLease { name, value, token, granted_at, at, expiry }: EndedLease,
     ) {
         let since = self.env.now().saturating_duration_since(at);
         let held = self.env.wall_clock().duration_since(granted_at).unwrap_or_default();
 
+        let kind = match expiry {
+            ExpiryEvidence::Confirmed => LockActivityKind::Expired,
+            ExpiryEvidence::None | ExpiryEvidence::Refuted => LockActivityKind::Unrenewed,
+        };
         let event = LockActivity {
-            kind: LockActivityKind::Expired,
+            kind,
             at: self.history.moment(at),
             subject: LockEventSubject::Lease(value),
             token,
