@@ -8,6 +8,7 @@ use redlockd_cluster::coordinator::acquire::request::{AcquireRequest, CallerInfo
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::lease::{LockName, TtlBounds};
+use redlockd_redis::metrics::Rpc;
 use tokio::time::Instant;
 
 use super::error::ApiError;
@@ -48,7 +49,7 @@ impl From<AcquireRejection> for ApiError {
 impl From<AcquireRejection> for SessionCommand {
     fn from(rejection: AcquireRejection) -> Self {
         match rejection {
-            AcquireRejection::Invalid(invalid) => Self::Invalid(invalid),
+            AcquireRejection::Invalid(invalid) => Self::Invalid(Some(Rpc::Acquire), invalid),
             AcquireRejection::Denied(denied) => Self::Denied(denied),
         }
     }

@@ -157,6 +157,12 @@ async fn invalid_messages_fail_without_ending_the_stream() {
 
     session.send_raw(SessionRequest { seq: seq + 1, message: None });
     assert_eq!(session.failed(seq + 1).await.0, invalid);
+
+    for (rpc, count) in [("Acquire", 3.0), ("Adopt", 1.0)] {
+        let series =
+            format!("redlock_requests_total{{rpc=\"{rpc}\",outcome=\"invalid_argument\"}}");
+        assert_eq!(deployment.proxy.metric(&series).await, count, "{rpc}");
+    }
 }
 
 #[tokio::test]
