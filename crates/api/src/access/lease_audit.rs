@@ -67,7 +67,12 @@ impl CallerAuthorizer {
             if let Some(hold) = record.hold {
                 fields = fields.value("hold_ms", ceil_millis(hold));
             }
-            audit.log_encoded(event, fields);
+
+            // The next holder can be granted the lock before the nodes have confirmed a release.
+            match record.event {
+                LeaseEvent::Released => audit.log_backdated(event, fields, record.at),
+                _ => audit.log_encoded(event, fields),
+            }
         }
 
         if let Some(validity) = record.validity {

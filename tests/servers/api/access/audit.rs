@@ -216,6 +216,31 @@ async fn the_next_proxy_logs_once_that_it_renews_a_lease() {
 }
 
 #[tokio::test]
+async fn a_release_has_the_time_of_its_request_and_not_of_its_reply() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().flags(&flags).start().await;
+    let mut client = proxy.client().await;
+    let request = proto::AcquireRequest { ttl: seconds(200), ..request_for("job") };
+    let lock_id = granted(&mut client, request).await.lock_id;
+
+    cluster.nodes[0].pause();
+    let resume = async {
+        proxy.wait_for_metric("redlock_inflight_requests", 1).await;
+        let resumed = SystemTime::now();
+        cluster.nodes[0].resume();
+        resumed
+    };
+    let (_, resumed) = tokio::join!(release(&mut client, &lock_id), resume);
+
+    let entry = wait_for_entry(log.path(), "released", "job").await;
+    assert!(
+        humantime::parse_rfc3339(entry["time"].as_str().unwrap()).unwrap() < resumed,
+        "{entry}"
+    );
+}
+
+#[tokio::test]
 async fn an_adoption_names_the_previous_lease() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];

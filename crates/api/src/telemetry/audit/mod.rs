@@ -121,6 +121,19 @@ impl AuditLog {
         self.send(WriterCommand::Write(self.entry(event, fields, None)));
     }
 
+    /// Queues an entry like [`Self::log_encoded`], with the earlier time `at` as its `time`.
+    pub(crate) fn log_backdated(
+        &self,
+        event: &'static str,
+        fields: JsonEncodedFields,
+        at: Instant,
+    ) {
+        let ago = self.env.now() - at;
+        let mut entry = self.entry(event, fields, None);
+        entry.at -= ago;
+        self.send(WriterCommand::Write(entry));
+    }
+
     /// Queues a `renewing` entry, unless this proxy is already deferring the lease's renewals.
     pub(crate) fn log_first_renewal(&self, lease: &LeaseKey, fields: &JsonEncodedFields) {
         let is_new = self.renewals.lock().is_new(lease);
