@@ -207,7 +207,7 @@ impl MembershipHandle {
 
         VoteEligibility {
             must_reconnect: vote.is_none() && members.must_reconnect(self.node, received),
-            vote: vote.ok_or_else(|| members.vote_status(self.node, received)),
+            vote: vote.ok_or_else(|| members.refusal_status(self.node, received)),
             grant_refusal: members.hazard(self.node).map(VoteStatus::Unsafe),
             longest_ms: members.longest_lease_ms(),
             is_unsettled: members.is_unsettled(self.node),
