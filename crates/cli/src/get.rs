@@ -80,6 +80,8 @@ fn lock_text(head: String, lock: &LockDescription<'_>, votes: &[NodeVote]) -> St
     if let Some(lease) = &lock.subtree {
         let head = format!("held: {} and its subtree", text::name(&lease.name));
         lines.extend(exclusive_holder_lines(&head, lease).iter().map(|line| below(line)));
+    } else if lock.has_hidden_subtree {
+        lines.push(below(lock::HIDDEN_SUBTREE));
     }
     lines.extend(lock.reservations.iter().map(|lease| below(&reservation_text(lock, lease))));
     lines.extend(lock.subtree_waiter.map(|waiter| below(&subtree_waiter_text(waiter))));

@@ -10,6 +10,10 @@ use redlock_types::text;
 use super::duration::{format_duration, format_proto_duration, from_proto};
 use super::holder::{end_time, lease_state, reason_text};
 
+/// The description of a subtree lock that blocks a name, for a caller who may not see that lock.
+pub const HIDDEN_SUBTREE: &str =
+    "a subtree lock is held on a parent that you do not have permission to see";
+
 /// The way in which a lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occupancy {
@@ -36,6 +40,8 @@ pub struct LockDescription<'a> {
     pub reservations: Vec<Lease<'a>>,
     /// The subtree lock on an ancestor, which blocks this name.
     pub subtree: Option<Lease<'a>>,
+    /// Whether a subtree lock that the caller may not see blocks this name.
+    pub has_hidden_subtree: bool,
     /// The first waiter for the subtree of an ancestor, behind which newer requests wait.
     pub subtree_waiter: Option<&'a TreeWaiter>,
     /// The number of waiters at all proxies.
@@ -71,6 +77,7 @@ impl<'a> LockDescription<'a> {
             leases,
             reservations,
             subtree,
+            has_hidden_subtree: response.tree.as_ref().is_some_and(|tree| tree.holder.is_none()),
             subtree_waiter: response.tree_waiter.as_ref(),
             waiters: response.line.len().max(response.total_waiters as usize),
             queue: &response.line,
@@ -94,7 +101,7 @@ impl<'a> LockDescription<'a> {
     /// Returns `None` if the name is held or available.
     pub fn obstacle(&self) -> Option<&'static str> {
         match self.occupancy {
-            Occupancy::Free if self.subtree.is_some() => Some("blocked"),
+            Occupancy::Free if self.subtree.is_some() || self.has_hidden_subtree => Some("blocked"),
             Occupancy::Free if !self.reservations.is_empty() => Some("reserved"),
             Occupancy::Free if self.subtree_waiter.is_some() => Some("blocked"),
             _ => None,

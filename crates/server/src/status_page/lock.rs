@@ -9,14 +9,12 @@ use futures::future::{OptionFuture, try_join_all};
 use maud::{Html, html};
 use redlock_types::text;
 use redlockd_engine::admission::permissions::Permission;
-use redlockd_engine::keyspace::multi_key::ancestor_names;
-use redlockd_engine::lease::LockName;
 use redlockd_engine::operations::semaphore::{MAX_NAME_BYTES, MAX_SLOTS};
 use redlockd_format::counts::{count, lock_count_summary};
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
 use redlockd_format::holder::counts_as_released;
 use redlockd_format::job::{Marker, RUN_REASON, split_marker_name};
-use redlockd_format::lock::{Lease, LockDescription, Occupancy};
+use redlockd_format::lock::{HIDDEN_SUBTREE, Lease, LockDescription, Occupancy};
 
 use super::components::{
     self, address, capitalized, failed_lookup, held_locks, owner, text_with_code, untrusted_text,
@@ -95,12 +93,11 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
     let is_marker = marker.is_some();
     let is_free = lock.occupancy == Occupancy::Free && lock.obstacle().is_none();
     let is_unknown = is_free && matches!(slots, Some(Err(_)));
-    let may_be_blocked = is_free && has_hidden_parent(request, name);
     let may_be_done = is_free && !request.may_see_prefix(&format!("{name}@"));
     let (class, sign) = match marker {
         Some(_) => ("good-text", "done"),
         None if is_unknown => ("fair-text", "unknown"),
-        None if may_be_blocked || may_be_done => ("soft", "not held"),
+        None if may_be_done => ("soft", "not held"),
         None => sign(&lock),
     };
 
@@ -113,9 +110,6 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
             (summary(&lock))
             @for it in lock.leases.iter().chain(&lock.subtree) { (holder(request, &lock, it)) }
             (wait_queues::blocking_waiters(&lock))
-        }
-        @if may_be_blocked {
-            p.soft { "You may not see one of its parents, where a subtree lock would block it." }
         }
         @if may_be_done {
             p.soft {
@@ -148,13 +142,6 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
     })
 }
 
-/// Returns whether the visitor may not see an ancestor of `name`. `Get` omits its subtree lock.
-fn has_hidden_parent(request: &PageRequest, name: &str) -> bool {
-    let Some(rights) = request.api.visibility(request.credentials.clone()) else { return false };
-    let parents = LockName::new(name).map(|name| ancestor_names(&name)).unwrap_or_default();
-    parents.iter().any(|parent| !rights.allow(Permission::See, parent.as_str()))
-}
-
 /// Returns the CSS class and the word for the state of a lock.
 fn sign(lock: &LockDescription<'_>) -> (&'static str, &'static str) {
     if let Some(word) = lock.obstacle() {
@@ -174,9 +161,11 @@ fn summary(lock: &LockDescription<'_>) -> Html {
     html! {
         @if let Some(subtree) = &lock.subtree {
             p { "A subtree lock on " (components::lock(&subtree.name)) " blocks this name." }
+        } @else if lock.has_hidden_subtree {
+            p { (capitalized(HIDDEN_SUBTREE)) "." }
         }
         @match lock.occupancy {
-            Occupancy::Free if lock.subtree.is_none() => p { "This lock is not held." },
+            Occupancy::Free if lock.subtree.is_none() && !lock.has_hidden_subtree => p { "This lock is not held." },
             Occupancy::Shared => p {
                 "Shared by " (count(leases, "reader")) "."
                 @if lock.name.starts_with("//") {

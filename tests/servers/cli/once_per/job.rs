@@ -122,3 +122,45 @@ async fn a_marker_states_the_end_of_its_period_in_every_time_zone() {
         assert_eq!(reason.len(), "succeeded at 2026-12-27T02:00:00Z".len(), "{reason}");
     }
 }
+
+#[tokio::test]
+async fn a_job_with_at_most_every_is_not_called_missed_or_paused() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+
+    // Only the longer time needs a long hold.
+    for (name, interval) in [("daily", "22h"), ("often", "4m")] {
+        machine.attempt(&format!("{name} --at-most-every {interval} --owner web-1"));
+        let CommandOutput { code, stdout, .. } = machine.job(&format!("{name} --once-per day"));
+        assert_eq!(code, CONFLICT);
+        assert_contains(
+            &stdout,
+            &["no marker", "hold by web-1 until", "only `redlockd run --once"],
+        );
+        assert!(!stdout.contains("missed") && !stdout.contains("paused"), "{stdout}");
+    }
+}
+
+#[tokio::test]
+async fn the_metrics_report_a_missed_run_and_the_last_success() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+    let gauges = |time| {
+        let checked = machine.at(time).job("report --once-per day --due 06:00 --metrics");
+        assert_succeeded(&checked);
+        ["overdue", "last_success_timestamp_seconds"].map(|gauge| {
+            let series = format!("redlock_job_{gauge}{{lock=\"report\"}} ");
+            checked.stdout.lines().find_map(|line| line.strip_prefix(&series)?.parse::<u64>().ok())
+        })
+    };
+    assert_eq!(gauges("2026-12-27 01:00:00"), [Some(1), None]);
+
+    machine.at("2026-12-27 02:00:00").attempt("report --once-per day");
+    let shown = objects(&machine.job("report --once-per day -o json"));
+    let ended_at = humantime::parse_rfc3339(shown[0]["current"]["ended_at"].as_str().unwrap());
+    let success = ended_at.unwrap().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+    assert_eq!(gauges("2026-12-28 04:00:00"), [Some(0), Some(success)]);
+
+    machine.run("report --once-per day --also-after-failure", "exit 7");
+    assert_eq!(gauges("2026-12-28 05:00:00"), [Some(1), Some(success)]);
+}
