@@ -184,10 +184,15 @@ async fn the_overview_ranks_refused_locks_and_callers() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let proxy = &deployment.proxy;
     hold(proxy, "hot", "me").await;
-    contended(&mut proxy.client().await, request_for("hot")).await;
+    let poll = proto::AcquireRequest { owner: "poller:7".to_owned(), ..request_for("hot") };
+    contended(&mut proxy.client().await, poll).await;
 
     let page = wait_for_page(proxy, "/", "<bdi>hot</bdi></a></td><td class=\"number\">1<").await;
     assert_contains(&page.body, &["Most refused locks", "Busiest callers", "<bdi>127.0.0.1</bdi>"]);
+    assert_contains(&page.body, &["<td><bdi>poller</bdi></td>", "Over a limit"]);
+    let lock = get_page(proxy, "/lock?name=hot").await;
+    assert_contains(&lock.body, &["refused 1 request", "most refused caller is <bdi>poller</bdi>"]);
+
     let activity = &get_page(proxy, "/index.json").await.json()["overview"]["activity"];
     assert_eq!(activity["contended"][0]["name"], "hot");
     assert_eq!(activity["callers"][0]["caller"], "127.0.0.1");

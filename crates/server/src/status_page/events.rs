@@ -44,10 +44,6 @@ fn row(event: &HistoryEvent, proxy: &str) -> Html {
             td {
                 (kind) " " (before_owner) " " (owner(&event.owner)) (after_owner)
                 @if let Some(line) = detail.lines().next() { small { (untrusted_text(line)) } }
-                // Unlike `redlockd history`, the page cannot check other proxies' events.
-                @if event.kind() == HistoryEventKind::Expired {
-                    small { "The lease may have been renewed or released through another proxy." }
-                }
             }
         }
     }

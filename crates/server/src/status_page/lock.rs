@@ -21,7 +21,7 @@ use super::components::{
 };
 use super::layout::PageLayout;
 use super::request::{Lookup, PageRequest};
-use super::{events, json, response, revoke, wait_queues};
+use super::{activity, events, json, response, revoke, wait_queues};
 use crate::proto::{GetRequest, GetResponse, NodeVote, NodeVoteState, OverviewResponse};
 
 /// Maximum number of a job's periods that its page shows. Each needs a lookup.
@@ -89,6 +89,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         .iter()
         .all(|lease| lease.hold_left.is_some() || lease.holder.reason.starts_with(RUN_REASON));
     let related = OptionFuture::from(may_be_job.then(|| related_locks(request, &lock))).await;
+    let recent = request.activity(name).await;
     let marker = finished_period(name, &state);
     let is_marker = marker.is_some();
     let is_free = lock.occupancy == Occupancy::Free && lock.obstacle().is_none();
@@ -129,6 +130,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         @if let Some(time) = typical_hold {
             p.soft { "This lock is typically held for about " (format_duration(time)) "." }
         }
+        (activity::refusals(name, &recent))
         (wait_queues::waiter_table(lock.queue, lock.waiters))
         @match related {
             Some(Ok(related)) => (related),

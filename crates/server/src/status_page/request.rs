@@ -89,6 +89,12 @@ impl PageRequest {
         self.api.overview(request, self.context()).await
     }
 
+    pub(super) async fn activity(&self, prefix: &str) -> Lookup<proto::RecentActivity> {
+        let prefix = prefix.to_owned();
+        let request = proto::OverviewRequest { prefix, activity_only: true, ..Default::default() };
+        Ok(self.api.overview(request, self.context()).await?.activity.unwrap_or_default())
+    }
+
     pub(super) async fn lock(&self, name: &str) -> Lookup<GetResponse> {
         self.api.get(proto::GetRequest { name: name.to_owned(), slots: 0 }, self.context()).await
     }
