@@ -91,6 +91,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
     let related = OptionFuture::from(may_be_job.then(|| related_locks(request, &lock))).await;
     let recent = request.activity(name).await;
     let marker = finished_period(name, &state);
+    let is_reserved = lock.leases.is_empty() && !lock.reservations.is_empty();
     let is_marker = marker.is_some();
     let is_free = lock.occupancy == Occupancy::Free && lock.obstacle().is_none();
     let is_unknown = is_free && matches!(slots, Some(Err(_)));
@@ -140,7 +141,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         (events::render(&history))
         h2 { "State " @if lock.occupancy == Occupancy::Slots { "of slot 0 " } "on each node" }
         @if is_marker { p.soft { "The marker's key outlasts its period." } }
-        (votes(&state.votes))
+        (votes(&state.votes, is_reserved))
     })
 }
 
@@ -167,7 +168,9 @@ fn summary(lock: &LockDescription<'_>) -> Html {
             p { (capitalized(HIDDEN_SUBTREE)) "." }
         }
         @match lock.occupancy {
-            Occupancy::Free if lock.subtree.is_none() && !lock.has_hidden_subtree => p { "This lock is not held." },
+            Occupancy::Free if lock.subtree.is_none() && !lock.has_hidden_subtree => p {
+                "This lock is not held."
+            },
             Occupancy::Shared => p {
                 "Shared by " (count(leases, "reader")) "."
                 @if lock.name.starts_with("//") {
@@ -240,7 +243,8 @@ async fn related_locks(request: &PageRequest, lock: &LockDescription<'_>) -> Loo
 
     let is_cut = overview.locks > overview.first.len() as u64;
     let has_others = overview.unfinished || overview.locks > periods.len() as u64;
-    let lists_others = lock.occupancy == Occupancy::Free && has_others;
+    let is_unused = lock.occupancy == Occupancy::Free && lock.reservations.is_empty();
+    let lists_others = is_unused && has_others;
     let waits = OptionFuture::from(lists_others.then(|| request.waits(name))).await;
 
     Ok(html! {
@@ -303,7 +307,7 @@ async fn periods(
     Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
 }
 
-fn votes(votes: &[NodeVote]) -> Html {
+fn votes(votes: &[NodeVote], is_reserved: bool) -> Html {
     html! {
         table {
             thead { tr { th { "Node" } th { "State" } th.number { "Time left" } } }
@@ -312,6 +316,7 @@ fn votes(votes: &[NodeVote]) -> Html {
                     td { (vote.node) }
                     td {
                         @match vote.state() {
+                            NodeVoteState::Holder if is_reserved => "reserved",
                             NodeVoteState::Holder => "held",
                             NodeVoteState::Free => "free",
                             NodeVoteState::Other => {

@@ -203,7 +203,7 @@ fn ended(lock: &LockDescription<'_>, id: &str) -> Html {
         p {
             "The lease " (untrusted_text(id)) " no longer holds " (components::lock(lock.name)) "."
             @if !lock.leases.is_empty() {
-                " Another lease does. A holder that moves to another proxy also gets a new lease ID."
+                " Another lease does. A holder that moves to another proxy gets a new lease ID."
             }
         }
         p { (back_link(lock.name)) }
