@@ -153,7 +153,7 @@ fn lock_json(lock: &HeldLock) -> JsonObject {
         let times = JsonObject::new()
             .millis("hold_left_ms", lock.hold_left)
             .text("until", &end_time(ends_in));
-        times.text("reason", &lock.reason).text("identity", &lock.identity)
+        times.reason(&lock.reason).text("identity", &lock.identity)
     });
 
     JsonObject::new()
@@ -166,6 +166,7 @@ fn lock_json(lock: &HeldLock) -> JsonObject {
         .text("lease", &lock.lease)
         .field("revoked", lock.revoked)
         .unless_default("holders", lock.holders)
+        .unless_default("waiting", lock.waiting)
         .merge(hold)
 }
 

@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
-use redlock_proto::{DeadlockMember, HeldLock, Holder};
+use redlock_proto::{DeadlockMember, HeldLock, Holder, LockMode, Waiter};
 use redlock_types::owner::is_drop_in;
 use redlock_types::text;
 
 use super::duration::{format_duration, from_proto};
+use super::run_result::RunResult;
 
 /// Explanation of what a revocation does not achieve for the lock of a drop-in.
 pub const DROP_IN_NOTICE: &str = "If this drop-in is in the stage `both`, its library's key also \
@@ -21,12 +22,13 @@ pub fn owner_label(owner: &str) -> &str {
 
 /// Formats a lock's holders for a table cell, such as `ann +2` for `ann` and two other holders.
 ///
-/// The named holder is the one whose lease expires last.
+/// A waiter that has only reserved the name is shown as `ann (waiting)`.
 pub fn holders_cell(lock: &HeldLock) -> String {
+    let waiting = if lock.waiting { " (waiting)" } else { "" };
     if lock.holders > 1 {
-        format!("{} +{}", lock.owner, lock.holders - 1)
+        format!("{}{waiting} +{}", lock.owner, lock.holders - 1)
     } else {
-        lock.owner.clone()
+        format!("{}{waiting}", lock.owner)
     }
 }
 
@@ -49,7 +51,15 @@ pub fn listed_hold_terms(lock: &HeldLock) -> Option<String> {
 
 /// Returns `: REASON`, or nothing for an empty reason.
 pub fn reason_suffix(reason: &str) -> String {
-    if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) }
+    if reason.is_empty() { String::new() } else { format!(": {}", reason_text(reason)) }
+}
+
+/// Formats a lease's reason for display. The reason of a job's marker is decoded.
+pub fn reason_text(reason: &str) -> String {
+    match RunResult::parse(reason) {
+        Some(result) => format!("{result}{}", result.period_suffix()),
+        None => text::visible(reason).to_string(),
+    }
 }
 
 /// Returns whether a hold is presented as released.
@@ -98,6 +108,16 @@ pub fn hold_period(left: Duration) -> String {
 /// Formats the end of a lock's reservation, followed by the reason if one was given.
 pub fn hold_terms(left: Duration, reason: &str) -> String {
     hold_period(left) + &reason_suffix(reason)
+}
+
+/// Describes what a waiter requests, relative to the name in whose queue it waits.
+pub fn requested_lock(waiter: &Waiter) -> &'static str {
+    match (waiter.below, waiter.mode() == LockMode::Shared) {
+        (false, false) => "exclusive",
+        (false, true) => "shared",
+        (true, false) => "subtree",
+        (true, true) => "a name below",
+    }
 }
 
 /// Returns the path of the subtree lock that a deadlocked client has only partly acquired, if any.

@@ -4,11 +4,15 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use redlock_proto::get_response::State;
-use redlock_proto::{GetResponse, Holder, NodeVote, NodeVoteState, Waiter};
+use redlock_proto::{GetResponse, Holder, NodeVote, NodeVoteState, TreeWaiter, Waiter};
 use redlock_types::text;
 
 use super::duration::{format_duration, format_proto_duration, from_proto};
-use super::holder::{end_time, lease_state};
+use super::holder::{end_time, lease_state, reason_text};
+
+/// The description of a subtree lock that blocks a name, for a caller who may not see that lock.
+pub const HIDDEN_SUBTREE: &str =
+    "a subtree lock is held on a parent that you do not have permission to see";
 
 /// The way in which a lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +36,14 @@ pub struct LockDescription<'a> {
     pub occupancy: Occupancy,
     /// The exclusive holder, every reader, or the holder of every taken slot.
     pub leases: Vec<Lease<'a>>,
+    /// The keys that waiters have reserved: the name, its slots or the subtree of an ancestor.
+    pub reservations: Vec<Lease<'a>>,
     /// The subtree lock on an ancestor, which blocks this name.
     pub subtree: Option<Lease<'a>>,
+    /// Whether a subtree lock that the caller may not see blocks this name.
+    pub has_hidden_subtree: bool,
+    /// The first waiter for the subtree of an ancestor, behind which newer requests wait.
+    pub subtree_waiter: Option<&'a TreeWaiter>,
     /// The number of waiters at all proxies.
     pub waiters: usize,
     /// The waiters that have waited longest.
@@ -44,23 +54,35 @@ pub struct LockDescription<'a> {
 impl<'a> LockDescription<'a> {
     /// Describes the response to a `Get` without slots.
     pub fn new(name: &'a str, response: &'a GetResponse) -> Self {
-        let (occupancy, leases) = match holder(response) {
-            None => (Occupancy::Free, Vec::new()),
+        let (mode, all) = match holder(response) {
             Some(holder) if response.holders.is_empty() => {
                 (Occupancy::Exclusive, vec![Lease::new(name.into(), holder, &response.votes)])
             }
-            Some(_) => {
+            _ => {
                 let reader = |holder| Lease::new(name.into(), holder, &[]);
                 (Occupancy::Shared, response.holders.iter().map(reader).collect())
             }
         };
-        let subtree = response.tree.as_ref().and_then(|tree| {
+        let (mut reservations, leases): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|lease| lease.holder.waiting);
+
+        let mut subtree = response.tree.as_ref().and_then(|tree| {
             Some(Lease::new(tree.name.as_str().into(), tree.holder.as_ref()?, &[]))
         });
+        reservations.extend(subtree.take_if(|lease| lease.holder.waiting));
 
-        let waiters = response.line.len().max(response.total_waiters as usize);
-        let GetResponse { line: queue, leases_below, .. } = response;
-        Self { name, occupancy, leases, subtree, waiters, queue, leases_below: *leases_below }
+        Self {
+            name,
+            occupancy: if leases.is_empty() { Occupancy::Free } else { mode },
+            leases,
+            reservations,
+            subtree,
+            has_hidden_subtree: response.tree.as_ref().is_some_and(|tree| tree.holder.is_none()),
+            subtree_waiter: response.tree_waiter.as_ref(),
+            waiters: response.line.len().max(response.total_waiters as usize),
+            queue: &response.line,
+            leases_below: response.leases_below,
+        }
     }
 
     /// Replaces the leases with those in `semaphore`, the response to a `Get` with slots.
@@ -70,8 +92,20 @@ impl<'a> LockDescription<'a> {
             0 => Lease::new(self.name.into(), holder, &[]),
             slot => Lease::new(format!("{}#{slot}", self.name).into(), holder, &[]),
         };
-        let leases = semaphore.holders.iter().map(lease).collect();
-        Self { occupancy: Occupancy::Slots, leases, ..self }
+        let (reservations, leases) =
+            semaphore.holders.iter().map(lease).partition(|lease| lease.holder.waiting);
+        Self { occupancy: Occupancy::Slots, leases, reservations, ..self }
+    }
+
+    /// Returns the word for a name that no lease holds, but that a new request would not get.
+    /// Returns `None` if the name is held or available.
+    pub fn obstacle(&self) -> Option<&'static str> {
+        match self.occupancy {
+            Occupancy::Free if self.subtree.is_some() || self.has_hidden_subtree => Some("blocked"),
+            Occupancy::Free if !self.reservations.is_empty() => Some("reserved"),
+            Occupancy::Free if self.subtree_waiter.is_some() => Some("blocked"),
+            _ => None,
+        }
     }
 
     /// States how many locks are held below a path such as `//a`. Returns `None` if there are none.
@@ -105,13 +139,16 @@ impl<'a> Lease<'a> {
         self.hold_left.map_or_else(|| format_proto_duration(self.holder.time_left), format_duration)
     }
 
-    /// Returns one line with the fencing token and the lease ID, and lines about any revocation and
-    /// any hold.
+    /// Returns one line with the fencing token and the lease ID, and lines about any subtree,
+    /// revocation and hold.
     pub fn terms(&self) -> Vec<String> {
         let Holder { fencing_token, lease, revoked, identity, .. } = self.holder;
         let token = fencing_token.map(|token| format!("token {token}, ")).unwrap_or_default();
         let mut lines = vec![format!("{token}lease {lease}")];
 
+        if self.holder.subtree {
+            lines.push("subtree: the lease also covers all names below this one".to_owned());
+        }
         if *revoked {
             let effect = "the lock is free once it expires or is released";
             lines.push(format!("revoked: the lease cannot be renewed; {effect}"));
@@ -123,6 +160,11 @@ impl<'a> Lease<'a> {
             lines.push(lease_state(self.holder).to_owned());
         }
         lines
+    }
+
+    /// Returns whether the lease covers the subtree of an ancestor of `name`.
+    pub fn is_above(&self, name: &str) -> bool {
+        name.strip_prefix(&*self.name).is_some_and(|rest| rest.starts_with('/'))
     }
 
     /// Returns lines with the lease's age, proxy, client address, last renewal and reason. Returns
@@ -137,7 +179,7 @@ impl<'a> Lease<'a> {
             lines.push(format!("last renewed {} ago", format_duration(ago)));
         }
         if !reason.is_empty() {
-            lines.push(format!("reason: {}", text::visible(reason)));
+            lines.push(format!("reason: {}", reason_text(reason)));
         }
         lines
     }

@@ -553,6 +553,10 @@ pub struct GetResponse {
     /// Number of callers waiting for the lock at all proxies, including those that `line` omits.
     #[prost(uint32, tag = "9")]
     pub total_waiters: u32,
+    /// First caller that waits for a subtree lock on an ancestor of this path. Newer requests for this
+    /// name wait behind it.
+    #[prost(message, optional, tag = "10")]
+    pub tree_waiter: ::core::option::Option<TreeWaiter>,
     /// Exactly one field is set.
     #[prost(oneof = "get_response::State", tags = "1, 2")]
     pub state: ::core::option::Option<get_response::State>,
@@ -571,7 +575,8 @@ pub mod get_response {
         Free(super::Free),
     }
 }
-/// Holder of a subtree lock, which covers a path and all names below it.
+/// Holder of a subtree lock, which covers a path and all names below it. Both fields are empty if the
+/// caller of `Get` may not see the path.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TreeHolder {
     /// Path at the root of the locked subtree.
@@ -580,6 +585,17 @@ pub struct TreeHolder {
     /// Holder of the subtree lock.
     #[prost(message, optional, tag = "2")]
     pub holder: ::core::option::Option<Holder>,
+}
+/// A caller that is waiting for a subtree lock. Both fields are empty if the caller of `Get` may not
+/// see the path.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TreeWaiter {
+    /// Path at the root of the requested subtree.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The waiting caller.
+    #[prost(message, optional, tag = "2")]
+    pub waiter: ::core::option::Option<Waiter>,
 }
 /// A caller that is waiting for a lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -604,6 +620,10 @@ pub struct Waiter {
     /// that a multi-name request keeps while it waits.
     #[prost(string, repeated, tag = "6")]
     pub holds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the caller waits for the names below the path, and not for the path itself. It then
+    /// requests a subtree lock if `mode` is exclusive, and otherwise a lock on one of those names.
+    #[prost(bool, tag = "7")]
+    pub below: bool,
 }
 /// The holder of a lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -670,6 +690,17 @@ pub struct Holder {
     /// unavailable. After a quarantine, the holder may still be working.
     #[prost(bool, tag = "17")]
     pub released: bool,
+    /// Whether the owner is still waiting for another name of its request, and has only reserved this
+    /// one. A reservation blocks other callers, but has no fencing token. This field comes from the wait
+    /// queues, so it can be out of date by about a second.
+    #[prost(bool, tag = "18")]
+    pub waiting: bool,
+    /// Name in whose queue the owner waits, if `waiting` is set and the caller may see that name.
+    #[prost(string, tag = "19")]
+    pub waits_for: ::prost::alloc::string::String,
+    /// Whether the lease also covers all names below the path.
+    #[prost(bool, tag = "20")]
+    pub subtree: bool,
 }
 /// Result for a lock that no lease holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -845,6 +876,9 @@ pub struct HeldLock {
     /// Identity that requested or last changed the long hold. See `Holder.identity`.
     #[prost(string, tag = "18")]
     pub identity: ::prost::alloc::string::String,
+    /// Whether the owner has only reserved the name. See `Holder.waiting`.
+    #[prost(bool, tag = "19")]
+    pub waiting: bool,
 }
 /// A client-to-proxy message on a Session stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3230,8 +3264,8 @@ pub struct RevokeRequest {
     /// Name of the lock.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Reason for the revocation, written to the log and the audit log and sent to the holder: 1 to
-    /// 256 bytes of UTF-8 without control characters.
+    /// Reason for the revocation: 1 to 256 bytes of UTF-8 without control characters. It is written to
+    /// the log and the audit log. Only a holder with a session at this proxy receives it.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
     /// Public ID of the lease to revoke, from `Holder.lease` or `HeldLock.lease`. The call fails with
@@ -3567,7 +3601,8 @@ pub struct OverviewResponse {
     /// Whether the figures are limited to the locks that this caller has permission to see.
     #[prost(bool, tag = "8")]
     pub restricted: bool,
-    /// The first 100 held locks, sorted by the bytes of their names.
+    /// The first 100 held locks, sorted by the bytes of their names. Here and in `longest_held`, the
+    /// entry of a shared lock describes its oldest holder.
     #[prost(message, repeated, tag = "9")]
     pub first: ::prost::alloc::vec::Vec<HeldLock>,
     /// Up to 20 owners that hold the most locks, in descending order.
@@ -3642,6 +3677,14 @@ pub struct ContendedLock {
     /// Number of acquires that ended as `contended`, with or without a wait.
     #[prost(uint64, tag = "2")]
     pub refusals: u64,
+    /// The caller that the lock has refused most often. This is its identity if it has one that this
+    /// caller may see in `RecentActivity.callers`. Otherwise, it is its owner label without the process
+    /// ID, or empty if it set none.
+    #[prost(string, tag = "3")]
+    pub most_refused: ::prost::alloc::string::String,
+    /// Number of the refusals of `most_refused`. 0 if that caller is unknown.
+    #[prost(uint64, tag = "4")]
+    pub most_refused_count: u64,
 }
 /// Number of requests from one caller.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3876,15 +3919,18 @@ pub enum HistoryEventKind {
     /// A lease had ended or could no longer be renewed, and its holder was notified. `detail` gives
     /// the reason.
     Lost = 5,
-    /// A lease reached its expiry without being released or renewed through this proxy. It may have
-    /// been released or renewed through another proxy: check that proxy's history. Not recorded for
-    /// shared locks, and tracked for at most 4,096 leases at a time.
+    /// A lease reached its expiry. The nodes still stored it within its last second, without a further
+    /// renewal. Not recorded for shared locks, and tracked for at most 4,096 leases at a time.
     Expired = 6,
     /// A lease was revoked through this proxy.
     Revoked = 7,
     /// A caller's wait ended without a grant. Consecutive refusals are merged into the last one, and
     /// `count` gives their number.
     Refused = 8,
+    /// A lease is no longer renewed through this proxy, and the nodes did not confirm an expiry. It may
+    /// have been released or renewed through another proxy: check that proxy's history. Before version
+    /// 0.3.0, this was reported as HISTORY_EVENT_KIND_EXPIRED.
+    Unrenewed = 9,
 }
 impl HistoryEventKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3902,6 +3948,7 @@ impl HistoryEventKind {
             Self::Expired => "HISTORY_EVENT_KIND_EXPIRED",
             Self::Revoked => "HISTORY_EVENT_KIND_REVOKED",
             Self::Refused => "HISTORY_EVENT_KIND_REFUSED",
+            Self::Unrenewed => "HISTORY_EVENT_KIND_UNRENEWED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3916,6 +3963,7 @@ impl HistoryEventKind {
             "HISTORY_EVENT_KIND_EXPIRED" => Some(Self::Expired),
             "HISTORY_EVENT_KIND_REVOKED" => Some(Self::Revoked),
             "HISTORY_EVENT_KIND_REFUSED" => Some(Self::Refused),
+            "HISTORY_EVENT_KIND_UNRENEWED" => Some(Self::Unrenewed),
             _ => None,
         }
     }

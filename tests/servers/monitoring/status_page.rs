@@ -184,10 +184,15 @@ async fn the_overview_ranks_refused_locks_and_callers() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let proxy = &deployment.proxy;
     hold(proxy, "hot", "me").await;
-    contended(&mut proxy.client().await, request_for("hot")).await;
+    let poll = proto::AcquireRequest { owner: "poller:7".to_owned(), ..request_for("hot") };
+    contended(&mut proxy.client().await, poll).await;
 
     let page = wait_for_page(proxy, "/", "<bdi>hot</bdi></a></td><td class=\"number\">1<").await;
     assert_contains(&page.body, &["Most refused locks", "Busiest callers", "<bdi>127.0.0.1</bdi>"]);
+    assert_contains(&page.body, &["<td><bdi>poller</bdi></td>", "Over a limit"]);
+    let lock = get_page(proxy, "/lock?name=hot").await;
+    assert_contains(&lock.body, &["refused 1 request", "most refused caller is <bdi>poller</bdi>"]);
+
     let activity = &get_page(proxy, "/index.json").await.json()["overview"]["activity"];
     assert_eq!(activity["contended"][0]["name"], "hot");
     assert_eq!(activity["callers"][0]["caller"], "127.0.0.1");
@@ -416,6 +421,37 @@ async fn page_enforces_permissions_and_csrf_tokens() {
     assert_contains(&proxy.log(), &["a lock was revoked", "it hangs", "oncall"]);
     assert!(!proxy.log().contains(&csrf_token));
     assert!(!proxy.log().contains("rlt_"));
+}
+
+#[tokio::test]
+async fn an_identity_that_may_only_operate_gets_the_nodes() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("admin", "operate = true"), ("nobody", "[anybody]\nlock = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    hold(&proxy, "secret", "me").await;
+
+    for path in ["/", "/index.json"] {
+        let page = http_request(&proxy, "GET", path, &basic_auth("admin"), &[]).await;
+        assert_contains(&page.body, &["Locks are granted.", &cluster.nodes[0].address()]);
+        assert!(page.status == 200 && !page.body.contains("secret"), "{}", page.body);
+    }
+    assert_eq!(http_request(&proxy, "GET", "/", &basic_auth("nobody"), &[]).await.status, 403);
+}
+
+#[tokio::test]
+async fn one_viewer_cannot_use_up_the_searches_of_another() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("oncall", "see = [\"*\"]\noperate = true"), ("viewer", "see = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+
+    let searches = (0..40).map(|number| ("viewer", format!("/lock?name=lock-{number}")));
+    let others = ["/", "/locks?prefix=a"].map(|path| ("oncall", path.to_owned()));
+    for (caller, path) in searches.chain(others) {
+        let page = http_request(&proxy, "GET", &path, &basic_auth(caller), &[]).await;
+        assert!(page.status == 200 && !page.body.contains("Cannot look up"), "{}", page.body);
+    }
 }
 
 /// A busy machine can delay any one page load, so the test tries new proxies until one is prompt.

@@ -24,6 +24,10 @@ fn two_names(name: &str, other: &str, owner: &str) -> AcquireRequest {
     AcquireRequest { more_names, mode: LockMode::All.into(), ..lease(name, owner) }
 }
 
+fn subtree(name: &str, owner: &str) -> AcquireRequest {
+    AcquireRequest { subtree: true, mode: LockMode::All.into(), ..lease(name, owner) }
+}
+
 fn long_hold(name: &str, owner: &str) -> AcquireRequest {
     AcquireRequest { hold_for: seconds(7_200), mode: LockMode::Hold.into(), ..lease(name, owner) }
 }
@@ -59,14 +63,25 @@ async fn assert_agrees_with_get(proxy: &Proxy, name: &str, flags: &[&str], sign:
     let text = lock_section(&page.replace("</li>", " ").replace("</p>", " "));
     assert_eq!(lease_ids(&text), lease_ids(&output), "{name}: {text}");
 
-    let details =
-        ["hold:", "held for", "reason:", "revoked:", "released:", "not released", "1 lock"];
+    let details = [
+        "hold:",
+        "held for",
+        "reason:",
+        "revoked:",
+        "released:",
+        "not released",
+        "1 lock",
+        "subtree:",
+    ];
     for line in output.lines().map(str::trim) {
         if details.iter().any(|start| line.starts_with(start)) {
             assert_contains(&stable_words(&text), &[&stable_words(line)]);
         }
         if let Some(waiter) = line.strip_prefix("waits: ") {
             assert_contains(&text, &["Wait queue", waiter.split(' ').next().unwrap()]);
+        }
+        if let Some(waiter) = line.strip_prefix("waiting: ") {
+            assert_contains(&text, &[&format!("{} is waiting", waiter.split(' ').next().unwrap())]);
         }
     }
     text
@@ -78,11 +93,6 @@ async fn the_page_agrees_with_get_about_every_lock_type() {
     let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
 
-    let subtree = |name, owner| AcquireRequest {
-        subtree: true,
-        mode: LockMode::All.into(),
-        ..lease(name, owner)
-    };
     for request in [
         lease("exclusive", "ann"),
         lease("revoked", "ann"),
@@ -115,7 +125,7 @@ async fn the_page_agrees_with_get_about_every_lock_type() {
         ("shared", &[], "shared", &["2 readers", "work of ann", "work of bob", "Held for"]),
         ("other", &[], "held", &["Held by ann"]),
         ("//warehouse/eu/7", &[], "blocked", &["//warehouse/eu and its subtree: held by ann"]),
-        ("//warehouse/eu", &[], "held", &["Held by ann"]),
+        ("//warehouse/eu", &[], "held", &["Held by ann", "covers all names below"]),
         ("//shop", &[], "free", &["1 lock is held on a name nested"]),
         ("running", &[], "held", &["Not released", "redlockd revoke --lease"]),
         ("spaced", &[], "held", &["redlockd unhold"]),
@@ -148,6 +158,137 @@ async fn the_page_agrees_with_get_about_every_lock_type() {
 }
 
 #[tokio::test]
+async fn both_proxies_show_every_type_of_waiter_as_waiting() {
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let other = cluster.proxy().start().await;
+    let mut client = proxy.client().await;
+
+    let pool = |owner| AcquireRequest { slots: 2, ..lease("pool", owner) };
+    let last = granted(&mut client, lease("last", "ann")).await.lock_id;
+    let outer = granted(&mut client, lease("outer", "nested")).await.lock_id;
+    for request in [
+        subtree("//w/eu", "ann"),
+        lease("//shop/eu/7", "ann"),
+        lease("plain", "ann"),
+        lease("//zone/1", "ann"),
+        reader("cfg", "ann"),
+        pool("ann"),
+        pool("ann"),
+    ] {
+        granted(&mut client, request).await;
+    }
+
+    let mut waiters = tokio::task::JoinSet::new();
+    for request in [
+        lease("//w/eu/7", "picker"),
+        reader("//w/eu/8", "auditor"),
+        subtree("//shop/eu", "mover"),
+        two_names("first", "last", "pair"),
+        AcquireRequest { more_names: vec!["//zone".to_owned()], ..subtree("//depot", "both") },
+        AcquireRequest { while_holding: vec![outer], ..lease("plain", "nested") },
+        reader("plain", "viewer"),
+        lease("cfg", "editor"),
+        pool("third"),
+    ] {
+        let mut client = client.clone();
+        waiters.spawn(async move {
+            client.acquire(AcquireRequest { wait: seconds(200), ..request }).await
+        });
+    }
+
+    let cases: [(&str, &[&str], &str, &str); 14] = [
+        ("//w/eu/7", &[], "blocked", "picker is waiting for //w/eu, and has only reserved this"),
+        ("//w/eu/8", &[], "blocked", "auditor is waiting for //w/eu"),
+        ("//w/eu", &[], "held", "picker"),
+        ("//shop/eu", &[], "reserved", "mover is waiting for the subtree of //shop/eu"),
+        ("//shop", &[], "reserved", "mover is waiting for //shop/eu"),
+        ("//shop/eu/8", &[], "blocked", "New requests for this name wait behind it."),
+        ("//shop/eu/7", &[], "held", "mover is waiting for the subtree of //shop/eu"),
+        ("//depot/1", &[], "reserved", "has only reserved //depot and its subtree"),
+        ("first", &[], "reserved", "pair is waiting for last"),
+        ("last", &[], "held", "pair"),
+        ("outer", &[], "held", "Held by nested"),
+        ("plain", &[], "held", "viewer"),
+        ("cfg", &[], "shared", "editor"),
+        ("pool", &["--slots", "2"], "semaphore", "third"),
+    ];
+    for proxy in [&proxy, &other] {
+        wait_for_page(proxy, "/", "9 clients waiting in total").await;
+        for (name, flags, sign, expected) in cases {
+            let text = assert_agrees_with_get(proxy, name, flags, sign).await;
+            assert_contains(&text, &[expected]);
+            if ["blocked", "reserved"].contains(&sign) {
+                assert!(!text.contains("Held by") && !text.contains("revoke"), "{text}");
+                assert!(run(proxy, &["get", name]).stdout.starts_with(sign), "{name}");
+            }
+        }
+
+        for (name, requests) in [
+            ("plain", &["exclusive", "shared"][..]),
+            ("//shop/eu", &["subtree"]),
+            ("//w/eu", &["a name below"]),
+        ] {
+            let page = get_page(proxy, &page_url("/lock", name)).await.body;
+            let output = run(proxy, &["get", name]).stdout;
+            let output = Vec::from_iter(output.split_whitespace()).join(" ");
+            for request in requests {
+                assert_contains(&page, &[&format!(">{request}</td>")]);
+                assert_contains(&output, &[&format!("): {request}")]);
+            }
+        }
+
+        let mut client = proxy.client().await;
+        assert_eq!(get(&mut client, "//w").await.leases_below, 0, "only waiters are below");
+        let first: Value =
+            serde_json::from_str(&run(proxy, &["get", "first", "-o", "json"]).stdout).unwrap();
+        assert!(first["waiting"] == true && first["waits_for"] == "last", "{first}");
+        assert!(first["outcome"] == "held" && first["fencing_token"].is_null(), "{first}");
+
+        let listed = run(proxy, &["list"]).stdout;
+        assert_contains(&listed, &["pair (waiting)", "picker (waiting)", "mover (waiting)"]);
+        assert!(!listed.contains("nested (waiting)"), "{listed}");
+        wait_for_page(proxy, "/locks", "<bdi>pair</bdi></a> (waiting)").await;
+    }
+
+    release(&mut client, &last).await;
+    for proxy in [&proxy, &other] {
+        wait_for_page(proxy, "/lock?name=first", ">held</span></h1>").await;
+    }
+}
+
+#[tokio::test]
+async fn a_blocking_waiter_reveals_no_hidden_name() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("viewer", "see = [\"//a/*\", \"first\"]\n[anybody]\nlock = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+
+    let mut waiters = tokio::task::JoinSet::new();
+    for (held, request) in
+        [("//a/7", subtree("//a", "secret")), ("secret", two_names("first", "secret", "pair"))]
+    {
+        granted(&mut client, lease(held, "ann")).await;
+        let mut client = client.clone();
+        waiters.spawn(async move {
+            client.acquire(AcquireRequest { wait: seconds(200), ..request }).await
+        });
+    }
+
+    for (name, sign) in [("//a/8", "blocked"), ("first", "reserved")] {
+        let output = until(sign, async || {
+            let output = access.run_as(&proxy, "viewer", &["get", name]).stdout;
+            output.starts_with(sign).then_some(output)
+        })
+        .await;
+        let path = page_url("/lock.json", name);
+        let json = http_request(&proxy, "GET", &path, &basic_auth("viewer"), &[]).await;
+        assert!(json.status == 200 && !json.body.contains("secret"), "{}", json.body);
+        assert_contains(&stable_words(&output), &["that you may not see"]);
+    }
+}
+
+#[tokio::test]
 async fn the_page_agrees_with_job_about_a_finished_period() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let proxy = &deployment.proxy;
@@ -163,11 +304,17 @@ async fn the_page_agrees_with_job_about_a_finished_period() {
 
     let page = wait_for_page(proxy, "/lock?name=report", "Periods that are done").await.body;
     assert_contains(&lock_section(&page), &[label, &result, "the next one is not blocked"]);
+    // A month in that time zone ends at 10:00 UTC.
+    let end = ["for the period that ends at ", "T10:00:00Z", "The next period begins in "];
+    assert_contains(&lock_section(&page), &end);
 
     let marker = lock_section(&get_page(proxy, &format!("/lock?name=report@{label}")).await.body);
     assert_contains(&marker, &[&result, "does not block the next period", "repeats the job"]);
     assert!(!marker.contains("for another") && !marker.contains("until"), "{marker}");
-    assert!(!wait_for_page(proxy, "/", "period done").await.body.contains("hold until"));
+    assert_contains(&marker, &end);
+
+    let overview = wait_for_page(proxy, "/", "period done").await.body;
+    assert!(overview.contains("T10:00:00Z") && !overview.contains("hold until"), "{overview}");
 }
 
 #[tokio::test]
@@ -200,6 +347,7 @@ async fn a_revocation_ends_only_the_chosen_lease() {
 
     let form = open(&format!("/revoke?name=cfg&lease={chosen}")).await;
     assert_contains(&form.body, &["work of stuck", "The other holders keep their leases."]);
+    assert!(!form.body.contains("sent to the holder"), "no reason reaches another proxy's holder");
     assert_eq!(open("/revoke?name=cfg").await.status, 400);
     for lease in [other, ""] {
         assert_eq!(submit("cfg", lease, &form.hidden("slip"), "why").await.status, 403);
@@ -218,6 +366,12 @@ async fn a_revocation_ends_only_the_chosen_lease() {
     assert_eq!(proxy.log().matches("a lock was revoked").count(), 1);
     assert!(is_held(&mut client, &healthy).await && !is_held(&mut client, &stuck).await);
 
+    // The browser's Back button loads the form again.
+    release(&mut client, &stuck).await;
+    let back = open(&format!("/revoke?name=cfg&lease={chosen}")).await;
+    assert_contains(&back.body, &["<h1>The lease has ended</h1>"]);
+    assert!(back.status == 200 && !back.body.contains("othing"), "{}", back.body);
+
     // The lock changes its holder while the form is open.
     let first = granted(&mut client, lease("job", "first")).await.lock_id;
     let form = only_form("job").await;
@@ -232,9 +386,7 @@ async fn a_revocation_ends_only_the_chosen_lease() {
     assert!(!only_form("job").await.body.contains("was granted"));
 
     // The only reader of the parent is the subtree lock.
-    let mode = LockMode::All.into();
-    let subtree = AcquireRequest { subtree: true, mode, ..lease("//a/b", "mover") };
-    let lock_id = granted(&mut client, subtree).await.lock_id;
+    let lock_id = granted(&mut client, subtree("//a/b", "mover")).await.lock_id;
     // The nodes store the age of a parent's lease only from its first renewal.
     assert_contains(&only_form("//a").await.body, &["names that this page cannot list"]);
     client.renew(RenewRequest { lock_id, ttl: seconds(240), ..<_>::default() }).await.unwrap();
@@ -261,6 +413,10 @@ async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
         let owner = ["ann@web-1:1000", "ann@web-1:1001", "bob@web-1:1000"][number % 3];
         granted(&mut client, lease(&format!("orders/{number}"), owner)).await;
     }
+    for (name, owner) in [("x", "bob@web-1:7"), ("y", "ann@web-1:1001")] {
+        granted(&mut client, reader(name, owner)).await;
+        granted(&mut client, reader(name, "bob@web-1:8")).await;
+    }
 
     let name = |lock: &Value| lock["name"].as_str().unwrap().to_owned();
     let listed = |owner: &str| {
@@ -278,8 +434,10 @@ async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
         while names.is_empty() || !token.is_empty() {
             let path = format!("/locks.json?owner={owner}&page_token={token}");
             let page = get_page(proxy, &path).await.json();
-            names.extend(page["first"].as_array().unwrap().iter().map(name));
+            let locks = page["first"].as_array().unwrap();
+            names.extend(locks.iter().map(name));
             token = page["next_page_token"].as_str().unwrap().to_owned();
+            assert!(token.is_empty() || locks.len() == 100, "a page has {} locks", locks.len());
         }
         assert_eq!(names, expected, "{owner}");
 
@@ -294,6 +452,30 @@ async fn the_pages_of_a_filtered_list_have_the_same_locks_as_list() {
     assert_eq!((invalid.status, &*invalid.hidden("host")), (400, "ann@web-1"));
     let pasted = get_page(proxy, "/lock?name=orders/7+").await.body;
     assert_contains(&pasted, &["Did you mean <a href=\"./lock?name=orders%2F7\">"]);
+}
+
+#[tokio::test]
+async fn a_shared_lock_is_ranked_by_its_oldest_holder() {
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+
+    // The scan reads a lock with many holders separately.
+    for (name, newer_readers) in [("few", 1), ("many", 30)] {
+        granted(&mut client, AcquireRequest { ttl: seconds(120), ..reader(name, "stuck") }).await;
+        for _ in 0..newer_readers {
+            // Without a reason, the nodes store no age until the first renewal.
+            granted(&mut client, AcquireRequest { reason: String::new(), ..reader(name, "newer") })
+                .await;
+        }
+    }
+
+    let longest = until("both locks to be ranked", async || {
+        let page = get_page(proxy, "/index.json").await.json();
+        page["overview"]["longest_held"].as_array().filter(|locks| locks.len() == 2).cloned()
+    })
+    .await;
+    assert!(longest.iter().all(|lock| lock["owner"] == "stuck"), "{longest:?}");
 }
 
 #[tokio::test]
@@ -334,6 +516,20 @@ async fn a_path_below_a_hidden_subtree_lock_is_not_called_free() {
     granted(&mut client, AcquireRequest { subtree: true, mode, ..lease("//a", "mover") }).await;
 
     let page = http_request(&proxy, "GET", "/lock?name=//a/7", &basic_auth("oncall"), &[]).await;
-    assert_contains(&page.body, &[">not held</span></h1>", "a subtree lock would block it"]);
+    assert_contains(&page.body, &[">blocked</span></h1>", "A subtree lock is held on a parent"]);
     assert!(!page.body.contains("mover"), "{}", page.body);
+}
+
+#[tokio::test]
+async fn a_job_with_hidden_markers_is_not_called_free() {
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    access.write(&[("viewer", "see = [\"report\"]"), ("oncall", "see = [\"report*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let open = async |caller| {
+        http_request(&proxy, "GET", "/lock?name=report", &basic_auth(caller), &[]).await.body
+    };
+
+    assert_contains(&open("viewer").await, &[">not held</span></h1>", "may not see its markers"]);
+    assert_contains(&open("oncall").await, &[">free</span></h1>"]);
 }

@@ -67,13 +67,23 @@ impl CallerAuthorizer {
             if let Some(hold) = record.hold {
                 fields = fields.value("hold_ms", ceil_millis(hold));
             }
-            audit.log_encoded(event, fields);
+
+            // The next holder can be granted the lock before the nodes have confirmed a release.
+            match record.event {
+                LeaseEvent::Released => audit.log_backdated(event, fields, record.at),
+                _ => audit.log_encoded(event, fields),
+            }
         }
 
         if let Some(validity) = record.validity {
             for (name, value) in id.requested_keys() {
                 let lease = (name.clone(), public_id(value));
-                audit.defer_renewal(lease, validity.as_duration(), lease_fields(name, value));
+                let fields = lease_fields(name, value);
+                // A call can reach any proxy, and another one may have logged its last renewal.
+                if matches!(record.event, LeaseEvent::Renewed) {
+                    audit.log_first_renewal(&lease, &fields);
+                }
+                audit.defer_renewal(lease, validity.as_duration(), fields);
             }
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use redlock_types::owner::is_on_host;
 use redlockd_engine::admission::permissions::Permission;
+use redlockd_engine::inspection::lock_listing::OwnerFilter;
 use redlockd_engine::inspection::lock_summary::LockFilter;
 use redlockd_engine::lease::OwnerLabel;
 use redlockd_redis::metrics::{RequestOutcome, Rpc};
@@ -69,7 +70,9 @@ impl Api {
             }
 
             let now = self.router.now();
-            let is_first = self.overviews.request_view(&view, now).ok_or_else(too_many_views)?;
+            let caller = context.authorizer.caller(&self.caller).name();
+            let is_first =
+                self.overviews.request_view(&view, caller, now).ok_or_else(too_many_views)?;
             if is_first {
                 self.spawn_scanner();
             }
@@ -93,7 +96,7 @@ impl Api {
     ) -> Result<OverviewFilter, ApiError> {
         let prefix = convert::prefix(&message.prefix)?;
         authorizer.may_see_below(prefix.as_str())?;
-        let owner = convert::owner(&message.owner)?.map(|owner| owner.as_str().to_owned());
+        let owner = convert::owner(&message.owner)?.map(OwnerFilter::AnyProcess);
         let host = convert::host(&message.host)?.map(str::to_ascii_lowercase);
         Ok(OverviewFilter {
             filter: LockFilter { prefix, owner, seen_by: authorizer.visibility() },
@@ -107,22 +110,29 @@ impl Api {
         authorizer: &CallerAuthorizer,
     ) -> proto::RecentActivity {
         let (activity, now) = (self.admission.activity(), self.router.now());
-        let contended = activity.contended_locks(now, |name| {
+        let is_lock_shown = |name: &str| {
             name.starts_with(prefix.as_str())
                 && seen_by
                     .as_ref()
                     .is_none_or(|permissions| permissions.allow(Permission::See, name))
-        });
+        };
 
         let own_identity_only = !sees_cluster(authorizer);
         let viewer = authorizer.identity().ok().flatten();
-        let callers = activity.busiest_callers(now, |caller| {
+        let is_caller_shown = |caller: &str| {
             !own_identity_only || viewer.as_ref().is_some_and(|viewer| viewer.name == caller)
-        });
+        };
+        let contended = activity.contended_locks(now, is_lock_shown, is_caller_shown);
+        let callers = activity.busiest_callers(now, is_caller_shown);
 
-        let contended = contended.into_iter().map(|(name, refusals)| proto::ContendedLock {
-            name: name.as_str().to_owned(),
-            refusals,
+        let contended = contended.into_iter().map(|lock| {
+            let (most_refused, most_refused_count) = lock.most_refused.unwrap_or_default();
+            proto::ContendedLock {
+                name: lock.name.as_str().to_owned(),
+                refusals: lock.refusals,
+                most_refused,
+                most_refused_count,
+            }
         });
         let callers = callers.into_iter().map(|RankedCaller { caller, requests, rejections }| {
             proto::CallerActivity { caller, requests, rejections }
@@ -167,27 +177,32 @@ impl Api {
         }
     }
 
+    /// Returns an overview that states whether locks can be granted, and has no locks.
+    ///
+    /// The caller must check the client's permission.
+    pub fn readiness_overview(&self) -> proto::OverviewResponse {
+        let weakest = self.router.weakest();
+        let quorum = weakest.quorum();
+        // These counts are at most `MAX_NODES`, so the casts cannot truncate.
+        proto::OverviewResponse {
+            voting: weakest.voting() as u32,
+            quorum: quorum.size() as u32,
+            nodes: quorum.listed() as u32,
+            restricted: true,
+            proxy: self.proxy_name().to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            unfinished: true,
+            ..outages::overview(&self.router)
+        }
+    }
+
     async fn overview_response(
         &self,
         view: &OverviewFilter,
         snapshot: Option<OverviewSnapshot>,
     ) -> proto::OverviewResponse {
-        let weakest = self.router.weakest();
-        let quorum = weakest.quorum();
-        // These counts are at most `MAX_NODES`, so the casts cannot truncate.
-        let voting = weakest.voting() as u32;
-        let needed = quorum.size() as u32;
-        let nodes = quorum.listed() as u32;
-        let mut response = proto::OverviewResponse {
-            voting,
-            quorum: needed,
-            nodes,
-            restricted: view.filter.seen_by.is_some(),
-            proxy: self.proxy_name().to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            unfinished: true,
-            ..outages::overview(&self.router)
-        };
+        let mut response = self.readiness_overview();
+        response.restricted = view.filter.seen_by.is_some();
 
         let at_risk = self.sessions.at_risk().into_iter().filter(|lease| {
             let label = lease.owner.as_ref().map_or("", OwnerLabel::as_str);
@@ -208,6 +223,7 @@ impl Api {
         let entries = summary.oldest_holds().chain(summary.longest()).chain(summary.first());
         let held = self.router.to_listed_locks(entries, since);
         let mut held: Vec<proto::HeldLock> = held.into_iter().map(convert::held_lock).collect();
+        self.mark_reservations(&mut held).await;
         self.add_lock_metadata(&mut held).await;
         response.oldest_holds = held.drain(..summary.oldest_holds().count()).collect();
         response.first = held.split_off(summary.longest().count());
@@ -227,7 +243,7 @@ fn sees_cluster(authorizer: &CallerAuthorizer) -> bool {
 
 fn too_many_views() -> ApiError {
     ApiError::exhausted(format!(
-        "this proxy is already serving the maximum of {MAX_VIEWS} Overview requests with different \
-         filters; retry later"
+        "this proxy is already serving {MAX_VIEWS} other callers with different filters, which is \
+         its maximum; retry later, or use no filter"
     ))
 }

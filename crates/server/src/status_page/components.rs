@@ -7,7 +7,7 @@ use redlockd_api::api::error::ApiError;
 use redlockd_format::counts::count;
 use redlockd_format::duration::format_proto_duration;
 use redlockd_format::health::HealthLevel;
-use redlockd_format::holder::{listed_hold, other_holders};
+use redlockd_format::holder::{listed_hold, other_holders, reason_text};
 use redlockd_format::job::{RunResult, split_marker_name};
 use url::form_urlencoded::Serializer;
 
@@ -60,7 +60,7 @@ pub(super) fn owner(label: &str) -> Html {
 
 /// Renders `: REASON`, or nothing for an empty reason.
 pub(super) fn reason(reason: &str) -> Html {
-    html! { @if !reason.is_empty() { ": " (untrusted_text(reason)) } }
+    html! { @if !reason.is_empty() { ": " bdi { (reason_text(reason)) } } }
 }
 
 /// Returns `text` with a capital first letter.
@@ -118,7 +118,9 @@ fn held_lock_row(held: &HeldLock) -> Html {
             td {
                 (lock(&held.name))
                 small {
-                    (owner(&held.owner)) (other_holders(held.holders as usize))
+                    (owner(&held.owner))
+                    @if held.waiting { " (waiting)" }
+                    (other_holders(held.holders as usize))
                     @if let Some(hold) = hold { ", " (hold) }
                     (reason(&held.reason))
                 }
@@ -126,7 +128,9 @@ fn held_lock_row(held: &HeldLock) -> Html {
                 @if held.revoked { small { "revoked" } }
                 @if held.waiters > 0 { small { (count(held.waiters.into(), "client")) " waiting" } }
             }
-            td.number { (format_proto_duration(held.held_for)) }
+            td.number {
+                @if held.waiting { "reserved" } @else { (format_proto_duration(held.held_for)) }
+            }
             td.number { @if is_marker { "period done" } @else { (left) } }
         }
     }

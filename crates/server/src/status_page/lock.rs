@@ -9,21 +9,19 @@ use futures::future::{OptionFuture, try_join_all};
 use maud::{Html, html};
 use redlock_types::text;
 use redlockd_engine::admission::permissions::Permission;
-use redlockd_engine::keyspace::multi_key::ancestor_names;
-use redlockd_engine::lease::LockName;
 use redlockd_engine::operations::semaphore::{MAX_NAME_BYTES, MAX_SLOTS};
 use redlockd_format::counts::{count, lock_count_summary};
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
 use redlockd_format::holder::counts_as_released;
 use redlockd_format::job::{Marker, RUN_REASON, split_marker_name};
-use redlockd_format::lock::{Lease, LockDescription, Occupancy};
+use redlockd_format::lock::{HIDDEN_SUBTREE, Lease, LockDescription, Occupancy};
 
 use super::components::{
     self, address, capitalized, failed_lookup, held_locks, owner, text_with_code, untrusted_text,
 };
 use super::layout::PageLayout;
 use super::request::{Lookup, PageRequest};
-use super::{events, json, response, revoke, wait_queues};
+use super::{activity, events, json, response, revoke, wait_queues};
 use crate::proto::{GetRequest, GetResponse, NodeVote, NodeVoteState, OverviewResponse};
 
 /// Maximum number of a job's periods that its page shows. Each needs a lookup.
@@ -91,14 +89,17 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         .iter()
         .all(|lease| lease.hold_left.is_some() || lease.holder.reason.starts_with(RUN_REASON));
     let related = OptionFuture::from(may_be_job.then(|| related_locks(request, &lock))).await;
+    let recent = request.activity(name).await;
     let marker = finished_period(name, &state);
-    let is_free = lock.occupancy == Occupancy::Free && lock.subtree.is_none();
+    let is_reserved = lock.leases.is_empty() && !lock.reservations.is_empty();
+    let is_marker = marker.is_some();
+    let is_free = lock.occupancy == Occupancy::Free && lock.obstacle().is_none();
     let is_unknown = is_free && matches!(slots, Some(Err(_)));
-    let may_be_blocked = is_free && has_hidden_parent(request, name);
+    let may_be_done = is_free && !request.may_see_prefix(&format!("{name}@"));
     let (class, sign) = match marker {
         Some(_) => ("good-text", "done"),
         None if is_unknown => ("fair-text", "unknown"),
-        None if may_be_blocked => ("soft", "not held"),
+        None if may_be_done => ("soft", "not held"),
         None => sign(&lock),
     };
 
@@ -110,9 +111,13 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         } @else if !is_unknown {
             (summary(&lock))
             @for it in lock.leases.iter().chain(&lock.subtree) { (holder(request, &lock, it)) }
+            (wait_queues::blocking_waiters(&lock))
         }
-        @if may_be_blocked {
-            p.soft { "You may not see one of its parents, where a subtree lock would block it." }
+        @if may_be_done {
+            p.soft {
+                "If this is a scheduled job, its period may be done. You may not see its markers, "
+                code { (untrusted_text(name)) "@*" } "."
+            }
         }
         @if let Some(Err(failure)) = &slots {
             (failed_lookup("whether this name has semaphore slots that are taken", failure))
@@ -126,6 +131,7 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         @if let Some(time) = typical_hold {
             p.soft { "This lock is typically held for about " (format_duration(time)) "." }
         }
+        (activity::refusals(name, &recent))
         (wait_queues::waiter_table(lock.queue, lock.waiters))
         @match related {
             Some(Ok(related)) => (related),
@@ -134,21 +140,17 @@ async fn render(request: &PageRequest, name: &str) -> Lookup<Html> {
         }
         (events::render(&history))
         h2 { "State " @if lock.occupancy == Occupancy::Slots { "of slot 0 " } "on each node" }
-        (votes(&state.votes))
+        @if is_marker { p.soft { "The marker's key outlasts its period." } }
+        (votes(&state.votes, is_reserved))
     })
-}
-
-/// Returns whether the visitor may not see an ancestor of `name`. `Get` omits its subtree lock.
-fn has_hidden_parent(request: &PageRequest, name: &str) -> bool {
-    let Some(rights) = request.api.visibility(request.credentials.clone()) else { return false };
-    let parents = LockName::new(name).map(|name| ancestor_names(&name)).unwrap_or_default();
-    parents.iter().any(|parent| !rights.allow(Permission::See, parent.as_str()))
 }
 
 /// Returns the CSS class and the word for the state of a lock.
 fn sign(lock: &LockDescription<'_>) -> (&'static str, &'static str) {
+    if let Some(word) = lock.obstacle() {
+        return ("fair-text", word);
+    }
     match lock.occupancy {
-        _ if lock.subtree.is_some() => ("fair-text", "blocked"),
         Occupancy::Free => ("soft", "free"),
         Occupancy::Exclusive if lock.leases[0].holder.revoked => ("fair-text", "revoked"),
         Occupancy::Exclusive => ("good-text", "held"),
@@ -162,9 +164,13 @@ fn summary(lock: &LockDescription<'_>) -> Html {
     html! {
         @if let Some(subtree) = &lock.subtree {
             p { "A subtree lock on " (components::lock(&subtree.name)) " blocks this name." }
+        } @else if lock.has_hidden_subtree {
+            p { (capitalized(HIDDEN_SUBTREE)) "." }
         }
         @match lock.occupancy {
-            Occupancy::Free if lock.subtree.is_none() => p { "This lock is not held." },
+            Occupancy::Free if lock.subtree.is_none() && !lock.has_hidden_subtree => p {
+                "This lock is not held."
+            },
             Occupancy::Shared => p {
                 "Shared by " (count(leases, "reader")) "."
                 @if lock.name.starts_with("//") {
@@ -172,8 +178,8 @@ fn summary(lock: &LockDescription<'_>) -> Html {
                 }
             },
             Occupancy::Slots => p {
-                (count(leases, "slot")) " taken. The number of slots is not stored, because each "
-                "request states it."
+                (count(leases + lock.reservations.len() as u64, "slot")) " taken. The number of "
+                "slots is not stored, because each request states it."
             },
             Occupancy::Free | Occupancy::Exclusive => {},
         }
@@ -189,13 +195,21 @@ fn finished_period(name: &str, state: &GetResponse) -> Option<Html> {
             "The period " (period) " of the job " (components::lock(job)) " is done: "
             (untrusted_text(&marker.summary())) "."
         }
+        (next_period(&marker).unwrap_or_default())
         p { "This marker only records that result. It does not block the next period." }
     })
 }
 
+/// States when the period after that of `marker` begins. Returns `None` if it has begun, or if the
+/// marker does not store that time.
+fn next_period(marker: &Marker) -> Option<Html> {
+    let left = marker.period_left()?;
+    Some(html! { p { strong { "The next period begins in " (format_duration(left)) "." } } })
+}
+
 /// Renders one lease, with the way to end it.
 fn holder(request: &PageRequest, lock: &LockDescription<'_>, lease: &Lease<'_>) -> Html {
-    let is_blocker = lock.subtree.as_ref().is_some_and(|subtree| subtree.name == lease.name);
+    let is_blocker = lease.is_above(lock.name);
     html! {
         section.lease {
             p {
@@ -229,12 +243,14 @@ async fn related_locks(request: &PageRequest, lock: &LockDescription<'_>) -> Loo
 
     let is_cut = overview.locks > overview.first.len() as u64;
     let has_others = overview.unfinished || overview.locks > periods.len() as u64;
-    let lists_others = lock.occupancy == Occupancy::Free && has_others;
+    let is_unused = lock.occupancy == Occupancy::Free && lock.reservations.is_empty();
+    let lists_others = is_unused && has_others;
     let waits = OptionFuture::from(lists_others.then(|| request.waits(name))).await;
 
     Ok(html! {
         @if !periods.is_empty() {
             h2 { "Periods that are done" }
+            (periods.iter().find_map(|(_, marker)| next_period(marker)).unwrap_or_default())
             table { tbody {
                 @for (period, marker) in &periods {
                     tr {
@@ -274,11 +290,7 @@ async fn periods(
     // Other names can fill the overview, which lists only the first locks.
     let prefix = format!("{job}@");
     let is_cut = overview.locks > overview.first.len() as u64;
-    let may_see = |prefix: &str| {
-        let rights = request.api.visibility(request.credentials.clone());
-        rights.is_none_or(|rights| rights.can_see_prefix(prefix))
-    };
-    let narrower = (is_cut && may_see(&prefix)).then(|| request.overview(&prefix));
+    let narrower = (is_cut && request.may_see_prefix(&prefix)).then(|| request.overview(&prefix));
     let narrower = OptionFuture::from(narrower).await.transpose()?;
 
     let mut lookups = Vec::new();
@@ -295,7 +307,7 @@ async fn periods(
     Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
 }
 
-fn votes(votes: &[NodeVote]) -> Html {
+fn votes(votes: &[NodeVote], is_reserved: bool) -> Html {
     html! {
         table {
             thead { tr { th { "Node" } th { "State" } th.number { "Time left" } } }
@@ -304,6 +316,7 @@ fn votes(votes: &[NodeVote]) -> Html {
                     td { (vote.node) }
                     td {
                         @match vote.state() {
+                            NodeVoteState::Holder if is_reserved => "reserved",
                             NodeVoteState::Holder => "held",
                             NodeVoteState::Free => "free",
                             NodeVoteState::Other => {

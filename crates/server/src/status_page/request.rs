@@ -89,6 +89,12 @@ impl PageRequest {
         self.api.overview(request, self.context()).await
     }
 
+    pub(super) async fn activity(&self, prefix: &str) -> Lookup<proto::RecentActivity> {
+        let prefix = prefix.to_owned();
+        let request = proto::OverviewRequest { prefix, activity_only: true, ..Default::default() };
+        Ok(self.api.overview(request, self.context()).await?.activity.unwrap_or_default())
+    }
+
     pub(super) async fn lock(&self, name: &str) -> Lookup<GetResponse> {
         self.api.get(proto::GetRequest { name: name.to_owned(), slots: 0 }, self.context()).await
     }
@@ -102,6 +108,12 @@ impl PageRequest {
         let scope = Some(proto::history_request::Scope::Name(name.to_owned()));
         let request = proto::HistoryRequest { scope, limit: MAX_HISTORY_EVENTS };
         self.api.history(request, self.context()).await
+    }
+
+    /// Returns whether the client may see any lock whose name starts with `prefix`.
+    pub(super) fn may_see_prefix(&self, prefix: &str) -> bool {
+        let rights = self.api.visibility(self.credentials.clone());
+        rights.is_none_or(|rights| rights.can_see_prefix(prefix))
     }
 
     /// Returns the client's identity if the client may revoke the lock `name` from this page.

@@ -196,6 +196,51 @@ async fn only_a_lease_without_a_known_end_gets_a_renewed_entry() {
 }
 
 #[tokio::test]
+async fn the_next_proxy_logs_once_that_it_renews_a_lease() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];
+    let Deployment { cluster, proxy: first } = Deployment::nodes(1).patient().start().await;
+    let second = cluster.proxy().flags(&flags).start().await;
+    let lock_id = granted(&mut first.client().await, request_for("job")).await.lock_id;
+
+    let mut client = second.client().await;
+    for _ in 0..3 {
+        renew(&mut client, &lock_id, seconds(60)).await;
+    }
+    release(&mut client, &lock_id).await;
+
+    let end = wait_for_entry(log.path(), "released", "job").await;
+    let entries = read_entries(log.path());
+    let of_lease = entries.iter().filter(|entry| entry["lease"] == end["lease"]);
+    assert_eq!(Vec::from_iter(of_lease.map(|entry| &entry["event"])), ["renewing", "released"]);
+}
+
+#[tokio::test]
+async fn a_release_has_the_time_of_its_request_and_not_of_its_reply() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().flags(&flags).start().await;
+    let mut client = proxy.client().await;
+    let request = proto::AcquireRequest { ttl: seconds(200), ..request_for("job") };
+    let lock_id = granted(&mut client, request).await.lock_id;
+
+    cluster.nodes[0].pause();
+    let resume = async {
+        proxy.wait_for_metric("redlock_inflight_requests", 1).await;
+        let resumed = SystemTime::now();
+        cluster.nodes[0].resume();
+        resumed
+    };
+    let (_, resumed) = tokio::join!(release(&mut client, &lock_id), resume);
+
+    let entry = wait_for_entry(log.path(), "released", "job").await;
+    assert!(
+        humantime::parse_rfc3339(entry["time"].as_str().unwrap()).unwrap() < resumed,
+        "{entry}"
+    );
+}
+
+#[tokio::test]
 async fn an_adoption_names_the_previous_lease() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let flags = ["--audit-file", log.path().to_str().unwrap(), "--audit-leases", "true"];
@@ -263,8 +308,12 @@ async fn get_hides_an_ancestor_without_auditing_a_denial() {
     until("the ancestor", async || get_as("worker").contains("stocktaker").then_some(())).await;
 
     let shown = get_as("public");
-    assert_contains(&shown, &["free"]);
-    assert!(!shown.contains("stocktaker"), "{shown}");
+    assert_contains(&shown, &["blocked: //stock/eu", "a parent that you do not have permission"]);
+    let json = access.run_as(&proxy, "public", &["get", "//stock/eu", "-o", "json"]).stdout;
+    assert_contains(&json, &[r#""tree":{"name":""}"#]);
+    for output in [shown, json] {
+        assert!(!output.replace("//stock/eu", "").contains("stock"), "{output}");
+    }
 
     // A shutdown flushes the audit log.
     proxy.process.signal(Signal::SIGTERM);

@@ -97,3 +97,70 @@ async fn a_marker_lasts_a_further_period_as_far_as_max_hold_allows() {
     assert_eq!(late.code, DONE);
     assert_contains(&late.stdout, &["2027-01-31  unknown: its marker may have expired"]);
 }
+
+#[tokio::test]
+async fn a_marker_states_the_end_of_its_period_in_every_time_zone() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    let machine = Machine::new(proxy);
+    let args = "report --once-per day --time-zone Asia/Kolkata";
+    let marker = format!("report@{}", machine.at("2026-12-27 02:00:00").attempt(args));
+    let end = "2026-12-27T18:30:00Z";
+
+    let job = format!("job {args}");
+    for command in [&job, &format!("get {marker}"), "list"] {
+        let output =
+            |flags| machine.redlockd(&format!("{command} {flags}")).output().unwrap().into();
+        let CommandOutput { stdout, .. } = output("");
+        let words = Vec::from_iter(stdout.split_whitespace()).join(" ");
+        assert_contains(&words, &[&format!("for the period that ends at {end}")]);
+
+        let object = &objects(&output("-o json"))[0];
+        let object = object.get("current").unwrap_or(object);
+        assert_eq!(object["period_ends_at"], end, "{command}");
+        let reason = object["reason"].as_str().unwrap();
+        assert_eq!(reason.len(), "succeeded at 2026-12-27T02:00:00Z".len(), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn a_job_with_at_most_every_is_not_called_missed_or_paused() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+
+    // Only the longer time needs a long hold.
+    for (name, interval) in [("daily", "22h"), ("often", "4m")] {
+        machine.attempt(&format!("{name} --at-most-every {interval} --owner web-1"));
+        let CommandOutput { code, stdout, .. } = machine.job(&format!("{name} --once-per day"));
+        assert_eq!(code, CONFLICT);
+        assert_contains(
+            &stdout,
+            &["no marker", "hold by web-1 until", "only `redlockd run --once"],
+        );
+        assert!(!stdout.contains("missed") && !stdout.contains("paused"), "{stdout}");
+    }
+}
+
+#[tokio::test]
+async fn the_metrics_report_a_missed_run_and_the_last_success() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+    let gauges = |time| {
+        let checked = machine.at(time).job("report --once-per day --due 06:00 --metrics");
+        assert_succeeded(&checked);
+        ["overdue", "last_success_timestamp_seconds"].map(|gauge| {
+            let series = format!("redlock_job_{gauge}{{lock=\"report\"}} ");
+            checked.stdout.lines().find_map(|line| line.strip_prefix(&series)?.parse::<u64>().ok())
+        })
+    };
+    assert_eq!(gauges("2026-12-27 01:00:00"), [Some(1), None]);
+
+    machine.at("2026-12-27 02:00:00").attempt("report --once-per day");
+    let shown = objects(&machine.job("report --once-per day -o json"));
+    let ended_at = humantime::parse_rfc3339(shown[0]["current"]["ended_at"].as_str().unwrap());
+    let success = ended_at.unwrap().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+    assert_eq!(gauges("2026-12-28 04:00:00"), [Some(0), Some(success)]);
+
+    machine.run("report --once-per day --also-after-failure", "exit 7");
+    assert_eq!(gauges("2026-12-28 05:00:00"), [Some(1), Some(success)]);
+}
