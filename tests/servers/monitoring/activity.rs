@@ -258,10 +258,6 @@ async fn top_adds_up_the_listed_proxies_and_names_a_missing_one() {
     let words = Vec::from_iter(str::from_utf8(&output.stdout).unwrap().split_whitespace());
     assert_contains(
         &words.join(" "),
-        &[
-            &format!("{down} are missing"),
-            "At 2 of 3 proxies",
-            "REFUSED hot an unlabelled client 3 ",
-        ],
+        &[&format!("{down} are missing"), "At 2 of 3 proxies", "REFUSED hot test 3 "],
     );
 }
