@@ -69,7 +69,8 @@ async fn a_long_lock_expires_at_its_timeout_and_not_with_its_ttl() {
         .await;
     assert_eq!(kinds("untouched"), ["granted"]);
     assert_eq!(kinds("extended"), ["granted"]);
-    assert_eq!(kinds("crashed-job"), ["granted", "expired"]);
+    // The long hold keeps the key, so the nodes cannot confirm that the lease has expired.
+    assert_eq!(kinds("crashed-job"), ["granted", "unrenewed"]);
 }
 
 #[tokio::test]

@@ -108,7 +108,7 @@ async fn a_marker_states_the_end_of_its_period_in_every_time_zone() {
     let end = "2026-12-27T18:30:00Z";
 
     let job = format!("job {args}");
-    for command in [&job, &format!("get {marker}"), "list"] {
+    for command in [job.as_str(), &format!("get {marker}"), "list"] {
         let output =
             |flags| machine.redlockd(&format!("{command} {flags}")).output().unwrap().into();
         let CommandOutput { stdout, .. } = output("");
