@@ -187,7 +187,7 @@ endef
 
 ### browser: Test the status page in Chromium; screenshots go to target/page
 define check_browser
-@tools/need chromium=chromium nginx=nginx
+@tools/need chromium=chromium ip=iproute2 nginx=nginx
 $(BUILD_PROXY)
 $(PYTHON) tests/external/browser/run $(BUILT)/redlockd
 endef

@@ -195,6 +195,7 @@ fn holder_json(holder: &Holder) -> JsonObject {
         .text("reason", &holder.reason)
         .optional("held_for_ms", holder.held_for.map(millis))
         .optional("hold_left_ms", holder.hold_left.map(millis))
+        .optional("waiting", holder.waiting.then_some(true))
 }
 
 /// Describes the holder of the job's lock.
@@ -202,6 +203,7 @@ fn holder_line(holder: &Holder) -> String {
     let owner = owner_label(&holder.owner);
     match hold_text(holder) {
         Some(hold) => format!("  paused {hold}"),
+        None if holder.waiting => format!("  reserved by {owner}, which waits for another lock"),
         None => {
             format!("  running{} by {owner}{}", held_for(holder), reason_suffix(&holder.reason))
         }
@@ -252,6 +254,12 @@ mod tests {
             let marker = Marker { holder, left: Duration::from_millis(hours_left * HOUR_MS) };
             assert_eq!(may_have_expired(&previous, &marker, &next, now), expected, "{now}");
         }
+    }
+
+    #[test]
+    fn a_waiter_that_has_reserved_the_name_is_not_running() {
+        let waiter = Holder { owner: "ann".into(), waiting: true, ..Holder::default() };
+        assert!(holder_line(&waiter).starts_with("  reserved by ann"));
     }
 
     #[test]

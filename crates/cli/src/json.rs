@@ -39,7 +39,8 @@ impl JsonObject {
     /// Adds a lease's `reason`. The reason of a job's marker is decoded, and may add
     /// `period_ends_at`.
     pub(crate) fn reason(self, reason: &str) -> Self {
-        let Some(result) = RunResult::parse(reason) else { return self.text("reason", reason) };
+        let result = RunResult::parse(reason).filter(|result| result.period_end.is_some());
+        let Some(result) = result else { return self.text("reason", reason) };
         self.field("reason", result.to_string())
             .optional("period_ends_at", result.period_end.map(timestamp))
     }

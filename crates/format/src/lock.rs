@@ -12,7 +12,7 @@ use super::holder::{end_time, lease_state, reason_text};
 
 /// The description of a subtree lock that blocks a name, for a caller who may not see that lock.
 pub const HIDDEN_SUBTREE: &str =
-    "a subtree lock is held on a parent that you do not have permission to see";
+    "a subtree lock is held or reserved on a parent that you do not have permission to see";
 
 /// The way in which a lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,6 +9,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use humantime::{format_rfc3339_seconds, parse_rfc3339};
 
+/// The longest time between the end of a run and that of its period. The fraction of a timestamp that
+/// an operator has typed is almost never in this range.
+const MAX_DISTANCE_TO_END: Duration = Duration::from_hours(400 * 24);
+
 /// The result of a run. It is displayed without the end of its period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunResult {
@@ -39,11 +43,11 @@ impl RunResult {
         };
 
         let time = parse_rfc3339(time).ok()?.duration_since(UNIX_EPOCH).ok()?;
-        let minutes = u64::from(time.subsec_nanos());
+        let end = Duration::from_mins(time.subsec_nanos().into());
         Some(Self {
             exit_code,
             ended_at: UNIX_EPOCH + Duration::from_secs(time.as_secs()),
-            period_end: (minutes > 0).then(|| UNIX_EPOCH + Duration::from_mins(minutes)),
+            period_end: (end.abs_diff(time) <= MAX_DISTANCE_TO_END).then(|| UNIX_EPOCH + end),
         })
     }
 
@@ -84,6 +88,7 @@ mod tests {
         for (reason, expected) in [
             ("succeeded at 2026-12-27T02:04:41.029973540Z", Some(result(0, end))),
             ("succeeded at 2026-12-27T02:04:41Z", Some(result(0, None))),
+            ("succeeded at 2026-12-27T02:04:41.123Z", Some(result(0, None))),
             ("failed with exit code 7 at 2026-12-27T02:04:41Z", Some(result(7, None))),
             ("succeeded at last", None),
             ("no data at 2026-12-27T02:04:41Z", None),

@@ -516,7 +516,7 @@ async fn a_path_below_a_hidden_subtree_lock_is_not_called_free() {
     granted(&mut client, AcquireRequest { subtree: true, mode, ..lease("//a", "mover") }).await;
 
     let page = http_request(&proxy, "GET", "/lock?name=//a/7", &basic_auth("oncall"), &[]).await;
-    assert_contains(&page.body, &[">blocked</span></h1>", "A subtree lock is held on a parent"]);
+    assert_contains(&page.body, &[">blocked</span></h1>", "A subtree lock is held or reserved"]);
     assert!(!page.body.contains("mover"), "{}", page.body);
 }
 
