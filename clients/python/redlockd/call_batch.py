@@ -4,9 +4,10 @@ A batch waits neither for a timer nor for an earlier batch. Its response arrives
 call, so calls share a batch only if they have the same method and routing prefix.
 """
 
+import contextlib
 import copy
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, NamedTuple
 
 from . import clock
@@ -85,11 +86,21 @@ class CallBatcher:
         self._prefixes: list[str] = []
         #: The number of acquires in batches that would otherwise wait at a proxy.
         self.calls_with_wait = 0
+        self._is_suspended = False
+
+    @contextlib.contextmanager
+    def suspend(self) -> Iterator[None]:
+        """Sends calls singly while one of them blocks the background thread, which would send its batch."""
+        was_suspended, self._is_suspended = self._is_suspended, True
+        try:
+            yield
+        finally:
+            self._is_suspended = was_suspended
 
     def can_batch(self, proxy: Proxy) -> bool:
         """Returns whether a call that starts now may find others with which to share a request."""
         scheduler = self._scheduler
-        if scheduler.current is None or not scheduler.is_current_thread:
+        if scheduler.current is None or not scheduler.is_current_thread or self._is_suspended:
             return False
         return bool(self._open or scheduler.has_backlog) and proxy.accepts(CALL_BATCH)
 

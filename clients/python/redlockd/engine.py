@@ -107,6 +107,9 @@ class Engine:
         calls, key, is_closed = self._blocking_calls, id(work), bool if must_finish else self.is_closed
         try:
             calls.add(key)
+            if self.scheduler.is_current_thread:  # The garbage collector is running a finalizer.
+                with self.manager.batcher.suspend():
+                    return run_blocking(work, is_closed)
             if len(calls) >= _MIN_ACTIVE_CALLS and self._should_batch():
                 return self.scheduler.run(work, is_closed)
             return run_blocking(work, is_closed)
@@ -119,7 +122,10 @@ class Engine:
             return False
         # gevent may have patched `select` but not `threading`, whose locks then block every greenlet.
         # After the exit hook has closed the engine, the interpreter stops the background thread.
-        return inspect.isbuiltin(select.select) and not self.is_closed() and not self.scheduler.is_current_thread
+        if not inspect.isbuiltin(select.select) or self.is_closed():
+            return False
+        # A signal handler or a finalizer may run under a mutex that the background thread needs.
+        return not (self._renewer and self._renewer.is_busy)
 
     def submit[T](self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Starts a call on the background thread. Closing the client cancels it."""

@@ -10,7 +10,7 @@ from test_timing import CONTENDED, GRANTED, HANG, NO_QUORUM, TimingTestCase
 
 from redlockd import Contended, Error, Invalid, Lost, NotAllowed, Unavailable, clock
 from redlockd.background import Task
-from redlockd.config import Address
+from redlockd.config import Address, Credentials
 from redlockd.connection import Connection
 from redlockd.coroutines import Wait
 from redlockd.messages import Message, encode
@@ -149,6 +149,16 @@ class Results(CallBatchTestCase):
         leases = self.hold("a", "b")
         self.script = [results(failed(8), failed(4)), results({"release": NOT_HELD}, {"release": NOT_HELD})]
         self.assertEqual([type(each) for each in self.outcomes(self.start_releases(*leases))], [Lost, type(None)])
+
+    def test_results_survive_a_token_file_that_is_being_replaced(self) -> None:
+        leases = self.hold("a", "b")
+        self.script = [results(RELEASED, failed(7), delay=1)]
+        self.first["Release"] = self.second["Release"] = 0, NOT_HELD
+        releases = self.start_releases(*leases)
+        self.advance(0.5)
+        with patch.object(Credentials, "token", side_effect=Unavailable("the token file is empty")):
+            self.advance(1)
+        self.assertEqual([type(each) for each in self.outcomes(releases)], [type(None), NotAllowed])
 
     def test_errors_contain_no_secrets(self) -> None:
         leases = self.hold("a", "b")

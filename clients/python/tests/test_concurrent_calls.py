@@ -18,7 +18,8 @@ import redlockd
 import redlockd.aio
 from redlockd import engine
 from redlockd.connection import Connection
-from redlockd.messages import CALL_BATCH
+from redlockd.coroutines import poll_until
+from redlockd.messages import CALL_BATCH, RELEASE
 
 CALLERS = 2 * engine._MIN_ACTIVE_CALLS
 
@@ -149,6 +150,32 @@ class BlockingCalls(MockTestCase):
         locks, [waiter] = self.start_waiters(1)
         locks.close()
         self.assertRaisesRegex(redlockd.Unavailable, "closed", waiter.result, 20)
+
+    def test_finalizer_on_the_background_thread_never_waits_for_a_batch(self):
+        locks = self.client(self.start())
+        scheduler = locks._ensure_engine().scheduler
+
+        async def collect_garbage():
+            scheduler.spawn(poll_until(bool, 0.0))  # With a backlog, a task's call would join a batch.
+            return locks.try_lock("a")
+
+        task = scheduler.spawn(collect_garbage())
+        until("the finalizer", lambda: task.is_done)
+        self.assertTrue(task.result().is_valid)
+
+    def test_signal_handler_never_waits_for_a_thread_that_needs_its_mutex(self):
+        self.enterContext(patch.object(engine, "_MIN_ACTIVE_CALLS", 1))
+        locks = self.client(self.start(), renew_in="process")
+        lease, requests = locks.try_lock("a"), record_requests(self)
+
+        def handle_signal():
+            with locks._ensure_engine()._renewer._lock:
+                lease.release()
+
+        handler = threading.Thread(target=handle_signal, daemon=True)
+        handler.start()
+        until("the handler", lambda: not handler.is_alive())
+        self.assertEqual([thread for method, _, thread in requests if method == RELEASE], [handler])
 
     def test_greenlets_never_block_on_the_background_thread(self):
         locks, requests = self.client(self.start()), record_requests(self)
