@@ -1,10 +1,12 @@
 package redlockd;
 
 import java.io.ByteArrayInputStream;
+import java.io.IOException;
 import java.net.Socket;
 import java.nio.charset.StandardCharsets;
 import java.security.GeneralSecurityException;
 import java.security.KeyFactory;
+import java.security.KeyStore;
 import java.security.Principal;
 import java.security.PrivateKey;
 import java.security.cert.CertificateFactory;
@@ -14,6 +16,8 @@ import java.util.ArrayList;
 import java.util.Base64;
 import java.util.List;
 import java.util.regex.Pattern;
+import javax.net.ssl.KeyManager;
+import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLEngine;
 import javax.net.ssl.X509ExtendedKeyManager;
 
@@ -39,6 +43,18 @@ final class ClientCertificate extends X509ExtendedKeyManager {
     String algorithm = chain.get(0).getPublicKey().getAlgorithm();
     PKCS8EncodedKeySpec spec = new PKCS8EncodedKeySpec(decodeBlocks(keyPem, "PRIVATE KEY").get(0));
     key = KeyFactory.getInstance(algorithm).generatePrivate(spec);
+  }
+
+  /** Returns the JDK's key managers, which present the certificate only if a proxy names its CA. */
+  KeyManager[] onlyIfTrusted() throws GeneralSecurityException, IOException {
+    char[] noPassword = {};
+    KeyStore store = KeyStore.getInstance(KeyStore.getDefaultType());
+    store.load(null, null);
+    store.setKeyEntry(ALIAS, key, noPassword, getCertificateChain(ALIAS));
+
+    var factory = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
+    factory.init(store, noPassword);
+    return factory.getKeyManagers();
   }
 
   /** Returns the blocks of one type, and at least one. A file may also contain other types. */

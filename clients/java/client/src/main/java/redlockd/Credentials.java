@@ -11,6 +11,7 @@ import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
+import javax.net.ssl.KeyManager;
 
 /**
  * The TLS and token settings, each of which may be null. The files are read on each use, so they
@@ -33,12 +34,8 @@ record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, Str
       if (caFile != null) {
         builder.trustManager(new ByteArrayInputStream(readCertificates("caFile", caFile)));
       }
-      if (certFile != null && tokenFile == null) {
+      if (certFile != null) {
         builder.keyManager(readClientCertificate());
-      } else if (certFile != null) {
-        // The token identifies the client, so the JDK may withhold an untrusted certificate.
-        InputStream key = new ByteArrayInputStream(readKey());
-        builder.keyManager(new ByteArrayInputStream(readCertificates("certFile", certFile)), key);
       }
     } catch (IOException e) {
       throw new AssertionError("reading from memory cannot fail", e);
@@ -58,10 +55,12 @@ record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, Str
     return key;
   }
 
-  private ClientCertificate readClientCertificate() {
+  private KeyManager[] readClientCertificate() throws IOException {
     byte[] key = readKey();
     try {
-      return new ClientCertificate(readCertificates("certFile", certFile), key);
+      var certificate = new ClientCertificate(readCertificates("certFile", certFile), key);
+      // A token identifies the client, so the JDK may then withhold an untrusted certificate.
+      return tokenFile == null ? new KeyManager[] {certificate} : certificate.onlyIfTrusted();
     } catch (GeneralSecurityException e) {
       throw new InvalidException(
           "cannot use %s with the key %s: %s; check certFile and keyFile"

@@ -116,6 +116,30 @@ class ConnectionTest {
     }
   }
 
+  @Test
+  void presentsEd25519CertificateBesideToken(@TempDir Path directory) throws Exception {
+    TestCluster.address();
+    TestCluster.run(
+        directory,
+        """
+        openssl req -x509 -newkey ed25519 -nodes -subj /CN=proxy -keyout tls.key -out tls.crt \\
+          -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE
+        echo secret > token
+        """);
+    Path cert = directory.resolve("tls.crt");
+    Path key = directory.resolve("tls.key");
+    LockClient.Builder builder = LockClient.builder().caFile(cert).certFile(cert).keyFile(key);
+    builder.tokenFile(directory.resolve("token"));
+
+    // Without an access file, the proxy requires the certificate.
+    try (Server proxy =
+            TestCluster.addProxy(
+                "--tls-cert-file=" + cert, "--tls-key-file=" + key, "--tls-client-ca-file=" + cert);
+        LockClient client = builder.servers("https://" + proxy.address()).build()) {
+      assertThat(client.withLock(name, LONG, Lease::isValid)).isTrue();
+    }
+  }
+
   private static Server addTlsProxy(Path directory, String clientCa) {
     return TestCluster.addProxy(
         "--tls-cert-file",
