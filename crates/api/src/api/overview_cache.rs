@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 /// Maximum number of cached summaries that have a prefix, an owner or a host.
 ///
-/// The limit bounds CPU use, because every scanned lock is checked against every filter. It does not
-/// apply to the summaries of all visible locks, of which each identity needs at most one.
+/// The limit bounds CPU use, because every scanned lock is checked against every filter. It does
+/// not apply to the summaries of all visible locks, of which each identity needs at most one.
 pub(super) const MAX_VIEWS: usize = 16;
 
 /// How long a cached lock summary must be unused before any caller can evict it from a full cache.

@@ -135,8 +135,8 @@ impl LockSummary {
 
     /// Adds another matching holder of a shared lock that was already [`put`](Self::put).
     ///
-    /// The summary describes the lock by its oldest holder. If no holder's age is known, it uses the
-    /// one that expires last.
+    /// The summary describes the lock by its oldest holder. If no holder's age is known, it uses
+    /// the one that expires last.
     pub(super) fn put_further_holder(&mut self, row: &ScannedLock, asked_ms: u64) {
         let ScannedLock { name, stored, since_ms } = row;
         let Some(value) = &stored.value else { return };

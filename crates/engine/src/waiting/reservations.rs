@@ -1,7 +1,7 @@
 //! Distinguishes the keys that waiters have reserved from granted leases.
 //!
-//! A waiting multi-key request keeps the keys before the one that it waits for. The nodes store such
-//! a *reservation* like any lease, so only the [wait reports](super::wait_report) reveal it.
+//! A waiting multi-key request keeps the keys before the one that it waits for. The nodes store
+//! such a *reservation* like any lease, so only the [wait reports](super::wait_report) reveal it.
 
 use std::collections::HashMap;
 

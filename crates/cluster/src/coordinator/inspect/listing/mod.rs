@@ -147,7 +147,7 @@ impl NodeLockScan<'_> {
         }
     }
 
-    /// Starts a scan of the same node that reads all holders of the shared locks `keys` in one step.
+    /// Starts a scan of the same node that reads all holders of `keys` in one step.
     pub(super) fn holders_of_all(&self, keys: &[Key]) -> Self {
         let target = ScanTarget::HoldersOfKeys(keys.to_vec());
         Self { target, ..self.holders_of(self.key.clone()) }
