@@ -44,10 +44,11 @@ impl RunResult {
 
         let time = parse_rfc3339(time).ok()?.duration_since(UNIX_EPOCH).ok()?;
         let end = Duration::from_mins(time.subsec_nanos().into());
+        let has_end = !end.is_zero() && end.abs_diff(time) <= MAX_DISTANCE_TO_END;
         Some(Self {
             exit_code,
             ended_at: UNIX_EPOCH + Duration::from_secs(time.as_secs()),
-            period_end: (end.abs_diff(time) <= MAX_DISTANCE_TO_END).then(|| UNIX_EPOCH + end),
+            period_end: has_end.then(|| UNIX_EPOCH + end),
         })
     }
 
