@@ -260,7 +260,7 @@ async fn both_proxies_show_every_type_of_waiter_as_waiting() {
 async fn a_blocking_waiter_reveals_no_hidden_name() {
     let cluster = Deployment::nodes(1).patient().bootstrap().await;
     let access = AccessFixture::new();
-    access.write(&[("viewer", "see = [\"//a/*\", \"first\"]\n[anybody]\nlock = [\"*\"]")]);
+    access.write(&[("public", "see = [\"//a/*\", \"first\"]\n[anybody]\nlock = [\"*\"]")]);
     let proxy = access.proxy(&cluster, &[]).await;
     let mut client = proxy.client().await;
 
@@ -277,12 +277,12 @@ async fn a_blocking_waiter_reveals_no_hidden_name() {
 
     for (name, sign) in [("//a/8", "blocked"), ("first", "reserved")] {
         let output = until(sign, async || {
-            let output = access.run_as(&proxy, "viewer", &["get", name]).stdout;
+            let output = access.run_as(&proxy, "public", &["get", name]).stdout;
             output.starts_with(sign).then_some(output)
         })
         .await;
         let path = page_url("/lock.json", name);
-        let json = http_request(&proxy, "GET", &path, &basic_auth("viewer"), &[]).await;
+        let json = http_request(&proxy, "GET", &path, &basic_auth("public"), &[]).await;
         assert!(json.status == 200 && !json.body.contains("secret"), "{}", json.body);
         assert_contains(&stable_words(&output), &["that you may not see"]);
     }
