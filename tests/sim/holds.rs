@@ -375,18 +375,11 @@ async fn release_hold(stage: &ScenarioDriver, id: &LockId, missed: &[usize], kee
     stage.require("the release", outcome == Ok(ReleaseOutcome::Released));
 }
 
-/// Changes a hold's time through proxy 0, which has lost its connections to the servers `missed`.
+/// Changes a hold's time through proxy 0, whose requests do not reach the servers `missed`.
 async fn change_hold(stage: &ScenarioDriver, missed: &[usize], hold_for: Duration) {
-    let span = Duration::from_secs(2);
-    for &site in missed {
-        let fault = Fault::Blackhole { proxy: 0, site, requests: true, replies: true, span };
-        fault.inject(&stage.world).await;
-    }
-    let heals = stage.world.shared.now() + span;
-
-    let outcome = stage.world.proxy(0).router.change_hold(&name(LOCK), hold_for).await;
+    let (proxy, lock) = (stage.world.proxy(0), name(LOCK));
+    let outcome = stage.without(0, missed, proxy.router.change_hold(&lock, hold_for)).await;
     stage.require("the change", matches!(outcome, Ok(HoldChange::Changed(_))));
-    stage.world.shared.time.until(heals).await;
 }
 
 /// Shortens a hold on all nodes but one, which is then a source of a resync. The seed decides
@@ -402,6 +395,8 @@ async fn missed_shortening(stage: ScenarioDriver, operation: ShortenedBy) {
         }
     }
     let has_ended = stage.world.shared.now() + SHORTENED_HOLD + Duration::from_secs(2);
+    let missed_copy = stage.copies(0).swap_remove(2);
+    stage.require("an outdated copy", missed_copy.is_some_and(|(_, ends)| ends > has_ended));
 
     if stage.world.shared.one_in(2) {
         stage.restart_and_rejoin(0).await;
