@@ -67,7 +67,7 @@ impl TombstoneKind {
     /// member is `v`, the same hash, and the released version and attempt in hex.
     ///
     /// For a minimum hold, the letter is `s`, and `:` and the milliseconds follow. A node stores
-    /// that member as a [`Shortening`].
+    /// that member in the hold index, as a shortening.
     pub fn released_value_member(self, key: &str, value: &LockValue) -> Option<String> {
         let LeaseIdentity { key: secret, version, attempt, .. } = value.identity();
         let revision = || format!("{:032x}{version:08x}{attempt:x}", lease_hash(key, secret));
