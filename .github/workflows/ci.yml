@@ -21,12 +21,12 @@ jobs:
       image: rust:1.100.1-bookworm
       options: --init
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchains
       - run: cargo fmt --all --check
-      - uses: actions/cache@v5
+      - uses: actions/cache@v6
         with:
           path: |
             /usr/local/cargo/registry
@@ -47,7 +47,7 @@ jobs:
       # Docker inside this container can limit memory only in the host's cgroup namespace.
       options: --init --privileged --cgroupns=host
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false

@@ -23,7 +23,7 @@ jobs:
       image: rust:1.100.1-bookworm
       options: --init
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchains
@@ -36,7 +36,7 @@ jobs:
       - run: make check-windows
       - run: make release
       - run: make prove-release
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         with:
           name: files-linux
           path: target/release-files
@@ -49,14 +49,14 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: brew install redis
       - run: make archive
       - run: make test-archive
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         with:
           name: files-${{ matrix.runner }}
           path: target/release-files
@@ -74,10 +74,10 @@ jobs:
     env:
       ARCHITECTURE: ${{ matrix.architecture }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@v8
         with:
           name: files-linux
           path: target/release-files
@@ -95,12 +95,12 @@ jobs:
           docker save --output "target/image-$ARCHITECTURE.tar" "redlockd:$ARCHITECTURE"
       - name: Take a lock with the image
         run: |
-          docker run --detach --name redis redis:7
+          docker run --detach --name redis redis:8
           docker run --detach --name proxy --network container:redis --read-only "redlockd:$ARCHITECTURE" \
             serve --nodes-urls redis://127.0.0.1:6379 --nodes-bootstrap now
           trap 'docker logs proxy' EXIT
           timeout 60 sh -c 'until docker exec proxy redlockd acquire release; do sleep 1; done'
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         with:
           name: image-${{ matrix.architecture }}
           path: target/image-*.tar
@@ -117,15 +117,15 @@ jobs:
     env:
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@v8
         with:
           pattern: files-*
           merge-multiple: true
           path: target/release-files
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@v8
         with:
           pattern: image-*
           merge-multiple: true

@@ -17,7 +17,7 @@ jobs:
       image: rust:1.100.1-bookworm
       options: --init
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchains
@@ -29,7 +29,7 @@ jobs:
     outputs:
       checks: ${{ steps.list.outputs.checks }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: list
@@ -49,7 +49,7 @@ jobs:
     env:
       REQUIRE_TOOLCHAINS: "1"
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # prove-upgrade starts from an earlier release.
           fetch-depth: 0
@@ -58,7 +58,7 @@ jobs:
       - run: make prove-${{ matrix.check }}
       - name: Keep the input that a fuzzer found
         if: failure() && matrix.check == 'fuzz'
-        uses: actions/upload-artifact@v6
+        uses: actions/upload-artifact@v7
         with:
           name: fuzz-inputs
           path: target/fuzz/*-*

@@ -11,18 +11,18 @@ runs:
         apt-get update -qq
         apt-get install -y -qq --no-install-recommends iproute2 maven
         rustup component add clippy llvm-tools rustfmt
-    - uses: actions/setup-go@v6
+    - uses: actions/setup-go@v7
       with:
         go-version: "1.27"
         cache: false
-    - uses: actions/setup-node@v5
+    - uses: actions/setup-node@v7
       with:
         node-version: 26
-    - uses: actions/setup-java@v5
+    - uses: actions/setup-java@v6
       with:
         distribution: temurin
         java-version: 25
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@v3
       with:
         init-shell: none
     - shell: bash
