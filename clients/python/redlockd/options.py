@@ -4,6 +4,7 @@ import functools
 import getpass
 import math
 import os
+import re
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -16,6 +17,11 @@ from .messages import BEST_EFFORT_TOKEN, Message, format_duration
 
 # Margin in seconds for corrections of the nodes' clocks.
 _CLOCK_STEP_MARGIN = 0.02
+
+# Bounds that fit a `uint32` and, in seconds, a protobuf duration. A proxy's limits are far lower.
+_MAX_SLOTS, _MAX_DURATION = 2**32 - 1, 1e11
+
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class Options(TypedDict, total=False):
@@ -62,7 +68,11 @@ class Options(TypedDict, total=False):
 
 @dataclass
 class LockRequest:
-    """A validated lock name with its `Options`. Durations are converted to seconds."""
+    """A validated lock name with its `Options`. Durations are converted to seconds.
+
+    The proxy checks its own limits. This class rejects the values that a proxy cannot parse, because
+    one of those would fail a whole batch, and so suspend batching.
+    """
 
     name: str
     ttl: float = 10.0
@@ -80,15 +90,29 @@ class LockRequest:
     best_effort_token: bool = False
 
     def __post_init__(self) -> None:
-        if not isinstance(self.name, str):
-            raise Invalid(f"the lock name must be a string, got {self.name!r}")
+        _check_text("the lock name", self.name)
         if not isinstance(self.and_, (list, tuple)):
             raise Invalid(f"and_ must be a list of names, got {self.and_!r}")
+        for name in self.and_:
+            _check_text("each name in and_", name)
+        if self.owner is not None:
+            _check_text("owner", self.owner)
+        if self.reason:
+            _check_text("reason", self.reason)
+        if self.subtree and not isinstance(self.subtree, bool):
+            raise Invalid(f"subtree must be True or False, got {self.subtree!r}")
         if not isinstance(self.slots, int) or self.slots < 1:
             raise Invalid(f"slots must be an integer of at least 1, got {self.slots!r}")
+        if self.slots > _MAX_SLOTS:
+            raise Invalid(f"slots must be within the proxy's limit, got {self.slots!r}")
         self.ttl, self.wait = to_seconds("ttl", self.ttl), to_seconds("wait", self.wait)
+        if self.ttl > _MAX_DURATION:
+            raise Invalid(f"ttl must be within the proxy's limits.max_ttl, got {self.ttl!r} seconds")
         if self.at_most_every is not None:
             self.at_most_every = to_seconds("at_most_every", self.at_most_every)
+            if self.at_most_every > _MAX_DURATION:
+                limit = "the proxy's limits.max_hold"
+                raise Invalid(f"at_most_every must be within {limit}, got {self.at_most_every!r} seconds")
         if self.at_most_for is not None:
             self.at_most_for = to_seconds("at_most_for", self.at_most_for)
         if self.notice is not None:
@@ -142,6 +166,13 @@ class LockRequest:
         if self.shared:
             return "LOCK_MODE_SHARED"
         return "LOCK_MODE_ALL" if self.and_ or self.subtree or self.at_most_every is not None else None
+
+
+def _check_text(field: str, value: object) -> None:
+    if not isinstance(value, str):
+        raise Invalid(f"{field} must be a string, got {value!r}")
+    if not value.isascii() and _SURROGATE.search(value):
+        raise Invalid(f"{field} must have no surrogates, which UTF-8 cannot encode, got {value!r}")
 
 
 def to_seconds(field: str, value: object) -> float:
