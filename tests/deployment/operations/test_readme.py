@@ -1,4 +1,4 @@
-"""Runs the README's deployments and their three uses, with this sandbox's addresses in their text."""
+"""Runs the README's deployment and its uses, with this sandbox's addresses in their text."""
 
 import os
 import re
@@ -18,7 +18,6 @@ from harness import (
     require,
     run,
     start_proxy,
-    wait_until,
 )
 
 #: The README's addresses. None may remain in a command, because it could lead to a real server.
@@ -50,23 +49,6 @@ class Readme(SandboxTest):
         variables = dict(re.findall(r"^(REDLOCKD_\w+)=(.*)$", self.shell(preparation + "env"), re.MULTILINE))
         return start_proxy(self.sandbox, "serve", *PATIENT, "--fencing-timeout", "20s", env=variables)
 
-    def test_one_server_grants_no_lost_lock_again_until_its_quarantine_ends(self) -> None:
-        redis = Redis(self.sandbox)
-        (deployment,) = code_blocks("Use your own Redis")
-        (setting,) = re.findall(r"^\| One Redis server.*export `(.*?)`", (REPO / "README.md").read_text(), re.MULTILINE)
-        commands = deployment[deployment.index("redlockd bootstrap") :]
-        proxy = self.deploy(f"export REDLOCKD_NODES_URLS={redis.url} {setting}\n{commands}")
-        self.assertIn("granted", proxy.call("Acquire", name="job", ttl="60s"))
-
-        redis.kill()
-        redis.start()
-        wait_until(lambda: "joining=" in redis.command("GET", "redlockd:member"), "the quarantine starts")
-        self.assertIn(" max_ttl_ms=60000 ", redis.command("GET", "redlockd:member"))
-        self.assertRaisesRegex(OSError, "status 503", proxy.call, "Acquire", name="job")
-
-        self.shell(f"redlockd nodes end-quarantine --server {proxy.url}")
-        self.assertIn("granted", proxy.call("Acquire", name="job", wait="60s"))
-
     def test_a_deployment_with_a_counter_server_is_called_scraped_and_loaded(self) -> None:
         servers = {f"redis://{host}": Redis(self.sandbox).url for host in ("redis-1", "redis-2", "redis-3", "fence")}
         (deployment,) = code_blocks("Use your own Redis")
@@ -74,16 +56,18 @@ class Readme(SandboxTest):
         self.assertEqual(len(proxy.values("redlock_node_up")), len(servers))
         addresses = {"127.0.0.1:50051": proxy.address, "127.0.0.1:9464": proxy.status_url.removeprefix("http://")}
 
-        commands, program = code_blocks("Call it with gRPC")
+        (commands,) = code_blocks("Call it with gRPC")
         (self.directory / "proto").symlink_to(REPO / "proto")
-        examples = self.directory / "examples/python"
-        shutil.copytree(REPO / "examples/python", examples)
-        (examples / "program.py").write_text(localize(program, addresses))
+        shutil.copytree(REPO / "examples/python", self.directory / "examples/python")
         # This test's virtual environment replaces the one that the first line creates.
         _, commands = commands.split("pip install grpcio-tools\n")
         output = self.shell(f"export REDLOCKD_SERVER={proxy.url}\n{commands.strip()} --steps 1")
         self.assertRegex(output, r"^step 1 of 1 with fencing token [1-9]\d*\ndone$")
-        self.assertRegex(self.shell("python examples/python/program.py"), r"^working with token [1-9]\d*$")
+
+        (program,) = code_blocks("Call it with a library")
+        (self.directory / "program.py").write_text(localize(program, addresses))
+        output = self.shell(f"PYTHONPATH='{REPO}/clients/python' python -B program.py")
+        self.assertRegex(output, r"^working with token [1-9]\d*$")
         self.assertIn("free", proxy.call("Get", name="orders/46"))
 
         (scrape,) = code_blocks("Scrape it")
