@@ -275,7 +275,7 @@ settings! {
         default: "wait",
         help: "When nodes without any data may start voting. `wait` assumes that they lost their \
                data and waits for limits.max_ttl. `now` declares the cluster new, and applies only \
-               if all nodes and the fencing counter are empty. With fencing.counter = quorum, \
+               if all nodes and any counter server are empty. With fencing.counter = quorum, \
                `now` must be given as a command-line flag",
     }
 
@@ -369,8 +369,8 @@ settings! {
         parser: Text(parse::counter_kind),
         default: "quorum",
         help: "Source of fencing tokens: `quorum` uses the Redis nodes and has no single point of \
-               failure; `designated` uses one dedicated Redis server, and is the default if \
-               fencing.url is set",
+               failure; `designated` uses the counter server, and is the default if fencing.url is \
+               set",
     }
 
     FENCING_URL: Option<String> {
@@ -379,16 +379,15 @@ settings! {
         shape: ConfigValueKind::Url,
         group_rule: GroupRule::NotInherited,
         is_reloadable: true,
-        help: "URL of the dedicated Redis server that issues fencing tokens",
+        help: "URL of the counter server, a separate Redis server that issues the fencing tokens",
     }
 
     FENCING_TIMEOUT: Duration {
         path: "fencing.timeout",
         parser: Text(parse::timeout),
         default: "500ms",
-        help: "Timeout for each request to the Redis server that issues fencing tokens, 1ms to 1m. \
-               An acquire waits up to 3.5 times as long. Connecting gets four times as long, and \
-               at least 1s",
+        help: "Timeout for each request to the counter server, 1ms to 1m. An acquire waits up to \
+               3.5 times as long. Connecting gets four times as long, and at least 1s",
     }
 
     FENCING_USERNAME: Option<String> {
