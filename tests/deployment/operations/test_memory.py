@@ -42,7 +42,7 @@ def find_number(pattern: str, text: str) -> int:
 
 def documented_kib(transport: str, uses_tls: bool) -> int:
     cells = r"\d+ KiB \| (\d+) KiB" if uses_tls else r"(\d+) KiB"
-    return find_number(rf"^\| {transport} \| {cells}", (REPO / "docs/design/architecture.md").read_text())
+    return find_number(rf"^\| {transport} \| {cells}", (REPO / "docs/performance.md").read_text())
 
 
 def heap_kib(proxy: Proxy) -> int:
