@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use redlockd::client::{Client, Lease};
+use redlock_client::{Client, Lease};
 use tokio::signal::unix::{SignalKind, signal};
 
 pub async fn daily_report(client: Client) -> std::io::Result<()> {

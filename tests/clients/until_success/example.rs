@@ -1,7 +1,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use redlockd::client::{AcquireError, Client, Lease, WithLockError};
+use redlock_client::{AcquireError, Client, Lease, WithLockError};
 
 pub async fn daily_report(client: Client) -> Result<(), Box<dyn Error>> {
     let work = async |_: &Lease| {
