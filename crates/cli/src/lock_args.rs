@@ -25,10 +25,10 @@ pub(crate) struct LockArgs {
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     pub(crate) reason: String,
     /// Revoke the current holder's lease, then wait for the lock behind any earlier waiters.
-    /// Requires the `force` permission
+    /// With an access file, this requires the `force` permission
     #[arg(long)]
     pub(crate) take_over: bool,
-    /// Acquire the lock without a fencing token if the server that issues tokens is unreachable
+    /// Acquire the lock without a fencing token if the counter server is unreachable
     #[arg(long)]
     pub(crate) best_effort_token: bool,
 }

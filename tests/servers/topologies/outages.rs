@@ -1,5 +1,5 @@
 //! Measures what each kind of Redis maintenance does to locking and to a running job, with the
-//! default limits. `make prove-maintenance` prints the table of `docs/redis-setups.md`.
+//! default limits. `make prove-maintenance` prints the table of `docs/performance.md`.
 
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
