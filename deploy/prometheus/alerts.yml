@@ -1,6 +1,9 @@
 # Prometheus alerting rules for redlockd. The rules expect the scrape job to be named redlockd, as
 # in prometheus.yml. alerts_test.yml has a firing and a non-firing case for each.
 #
+# Each runbook_url is a path in the repository. To get links, replace docs/troubleshooting.md with
+# the address of your copy of that page ("Links to the runbook" in docs/metrics.md).
+#
 # Some thresholds assume default proxy settings. If you change a setting, adjust its rules:
 #   nodes.timeout = 500ms       RedlockNodeSlow (le must be a bucket boundary; match a whole
 #                               number as le=~'1(.0)?', because Prometheus 3 stores 1.0)
@@ -34,6 +37,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockproxydown
           summary: Proxy {{ $labels.instance }} is down
           description: >-
             Prometheus cannot scrape {{ $labels.instance }}. Clients can use any other proxy, and
@@ -55,6 +59,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknoproxy
           summary: All proxies of an installation in job {{ $labels.job }} are down
           description: >-
             Prometheus cannot scrape any proxy with the labels of this alert, or has no such target.
@@ -69,6 +74,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockproxyrestarts
           summary: Proxy {{ $labels.instance }} is restarting repeatedly
           description: >-
             {{ $labels.instance }} started {{ $value }} times in 15 minutes. Each restart drops its
@@ -87,6 +93,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockcertificateends
           summary: The TLS certificate of proxy {{ $labels.instance }} expires soon
           description: >-
             A certificate in the chain of {{ $labels.instance }} expires in
@@ -103,6 +110,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknodecertificateends
           summary: >-
             The {{ or $labels.exported_side $labels.side }} certificate between
             {{ $labels.instance }} and Redis server {{ or $labels.exported_node $labels.node }}
@@ -119,6 +127,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockfilerejected
           summary: >-
             Proxy {{ $labels.instance }} cannot load its changed
             {{ or $labels.exported_file $labels.file }} file
@@ -132,6 +141,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockauditgap
           summary: Proxy {{ $labels.instance }} dropped audit log entries
           description: >-
             {{ $labels.instance }} failed to write audit log entries in the last 10 minutes. Lock
@@ -145,6 +155,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockfewfiledescriptors
           summary: Proxy {{ $labels.instance }} is running out of file descriptors
           description: >-
             {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptor
@@ -160,6 +171,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknoquorum
           summary: Proxy {{ $labels.instance }} has no quorum and cannot grant locks
           description: >-
             Too few nodes can vote at {{ $labels.instance }} (quorum margin {{ $value }}), so it
@@ -179,6 +191,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockquorumatrisk
           summary: Proxy {{ $labels.instance }} will lose its quorum if one more node fails
           description: >-
             Exactly a quorum of nodes can vote at {{ $labels.instance }}. Locks are still granted,
@@ -194,12 +207,13 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknodedown
           summary: >-
             Proxy {{ $labels.instance }} cannot use Redis server
             {{ or $labels.exported_node $labels.node }}
           description: >-
             As seen from {{ $labels.instance }}, {{ or $labels.exported_node $labels.node }} (a lock
-            node or the designated counter's server) is down, is unresponsive, rejects writes or
+            node or the counter server) is down, is unresponsive, rejects writes or
             cannot vote. First step: run curl 'http://{{ $labels.instance }}/readyz?verbose' for the
             reason. If other proxies reach the server, check this proxy's network. Otherwise start
             or replace the server.
@@ -210,6 +224,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockreplicalost
           summary: Node {{ or $labels.exported_node $labels.node }} has lost its replica
           description: >-
             As seen from {{ $labels.instance }}, no replica has followed
@@ -229,6 +244,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknodequarantined
           summary: >-
             Node {{ or $labels.exported_node $labels.node }} has been unable to vote at
             {{ $labels.instance }} for 10 minutes
@@ -250,6 +266,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknodeforeign
           summary: >-
             Node {{ or $labels.exported_node $labels.node }} does not match the configuration of
             proxy {{ $labels.instance }}
@@ -280,6 +297,7 @@ groups:
         labels:
           severity: info
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknoderestarted
           summary: Node {{ $labels.node }} has a new Redis process
           description: >-
             {{ $labels.node }} restarted, failed over or moved in the last 10 minutes, and had to
@@ -300,6 +318,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknoderesumed
           summary: Node {{ $labels.node }} may have lost locks
           description: >-
             {{ $labels.node }} restarted, failed over, was emptied or had a clock step in the last
@@ -317,6 +336,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknodeevicting
           summary: Node {{ $labels.node }} is evicting keys, which can include locks
           description: >-
             {{ $labels.node }} evicted keys in the last 10 minutes. Under the resume policy, an
@@ -332,6 +352,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockmanylongholds
           summary: >-
             Node group {{ or $labels.exported_group $labels.group }} is approaching its limit of
             long holds
@@ -351,6 +372,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknodeslow
           summary: >-
             Redis server {{ or $labels.exported_node $labels.node }} responds slowly to
             {{ $labels.instance }}
@@ -373,6 +395,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocknodeerrors
           summary: >-
             Operations on {{ or $labels.exported_node $labels.node }} are failing
             ({{ or $labels.exported_kind $labels.kind }})
@@ -390,6 +413,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockclockoffset
           summary: >-
             The clocks of {{ or $labels.exported_node $labels.node }} and {{ $labels.instance }}
             differ
@@ -406,6 +430,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockclockdrift
           summary: >-
             The clocks of {{ or $labels.exported_node $labels.node }} and {{ $labels.instance }} are
             drifting apart
@@ -427,6 +452,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/troubleshooting.md#redlocktokensunavailable
           summary: Proxy {{ $labels.instance }} cannot get fencing tokens
           description: >-
             {{ $labels.instance }} keeps failing to get fencing tokens for locks that have a quorum.
@@ -452,6 +478,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockunavailable
           summary: >-
             Proxy {{ $labels.instance }} is failing {{ or $labels.exported_rpc $labels.rpc }}
             requests with UNAVAILABLE
@@ -485,6 +512,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockattemptsabandoned
           summary: Acquire requests at {{ $labels.instance }} time out before Redis responds
           description: >-
             {{ $value | humanizePercentage }} of the attempts at {{ $labels.instance }} are
@@ -500,6 +528,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockoverloaded
           summary: >-
             Proxy {{ $labels.instance }} is rejecting {{ or $labels.exported_rpc $labels.rpc }}
             requests
@@ -518,6 +547,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockwaitsinvain
           summary: Many waiters at {{ $labels.instance }} give up without the lock
           description: >-
             {{ $value | humanizePercentage }} of the clients that waited for a lock at
@@ -544,6 +574,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockrenewalsfailing
           summary: Lease renewals at {{ $labels.instance }} are failing
           description: >-
             {{ $value | humanizePercentage }} of the renewals at {{ $labels.instance }} fail, so
@@ -563,6 +594,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockleaseslost
           summary: >-
             Leases were lost at {{ $labels.instance }}
             ({{ or $labels.exported_reason $labels.reason }})
@@ -582,6 +614,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockrenewalswithoutquorum
           summary: Renewals at {{ $labels.instance }} found no quorum, so jobs may have ended
           description: >-
             About {{ $value | printf "%.0f" }} renewal(s) got no quorum in time in the last 10
@@ -595,6 +628,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockdeadlock
           summary: Clients at {{ $labels.instance }} are deadlocked
           description: >-
             {{ $labels.instance }} has detected {{ $value | printf "%.0f" }} deadlock cycle(s), in
@@ -614,6 +648,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockreleasedtoolate
           summary: Clients at {{ $labels.instance }} are releasing expired leases
           description: >-
             {{ $value | humanizePercentage }} of the releases at {{ $labels.instance }} return

@@ -26,6 +26,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockproxydown
               summary: Proxy p1:9464 is down
               description: >-
                 Prometheus cannot scrape p1:9464. Clients can use any other proxy, and the leases
@@ -62,6 +63,7 @@ tests:
               job: redlockd
               severity: critical
             exp_annotations: &no_proxy
+              runbook_url: docs/troubleshooting.md#redlocknoproxy
               summary: All proxies of an installation in job redlockd are down
               description: >-
                 Prometheus cannot scrape any proxy with the labels of this alert, or has no such
@@ -182,6 +184,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockproxyrestarts
               summary: Proxy p1:9464 is restarting repeatedly
               description: >-
                 p1:9464 started 3 times in 15 minutes. Each restart drops its clients' connections
@@ -219,6 +222,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockcertificateends
               summary: The TLS certificate of proxy p1:9464 expires soon
               description: >-
                 A certificate in the chain of p1:9464 expires in 13d 23h 59m 0s. Clients will then
@@ -243,6 +247,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockcertificateends
               summary: The TLS certificate of proxy p1:9464 expires soon
               description: >-
                 A certificate in the chain of p1:9464 expires in 1m 0s. Clients will then reject it.
@@ -280,6 +285,7 @@ tests:
               side: server
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodecertificateends
               summary: The server certificate between p1:9464 and Redis server r1:6379 expires soon
               description: >-
                 A certificate in that chain expires in 13d 23h 59m 0s. The next connection to the
@@ -306,6 +312,7 @@ tests:
               side: client
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodecertificateends
               summary: The client certificate between p1:9464 and Redis server r1:6379 expires soon
               description: >-
                 A certificate in that chain expires in 1m 0s. The next connection to the
@@ -329,6 +336,7 @@ tests:
               file: access
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockfilerejected
               summary: Proxy p1:9464 cannot load its changed access file
               description: >-
                 p1:9464 still uses the previous version, and may fail to start with the current
@@ -350,6 +358,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockauditgap
               summary: Proxy p1:9464 dropped audit log entries
               description: >-
                 p1:9464 failed to write audit log entries in the last 10 minutes. Lock requests do
@@ -374,6 +383,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockfewfiledescriptors
               summary: Proxy p1:9464 is running out of file descriptors
               description: >-
                 p1:9464 uses 85% of its file descriptor limit. At the limit it accepts no more
@@ -415,6 +425,7 @@ tests:
               instance: p1:9464
               severity: critical
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknoquorum
               summary: Proxy p1:9464 has no quorum and cannot grant locks
               description: >-
                 Too few nodes can vote at p1:9464 (quorum margin -1), so it grants no locks. First
@@ -449,6 +460,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockquorumatrisk
               summary: Proxy p1:9464 will lose its quorum if one more node fails
               description: >-
                 Exactly a quorum of nodes can vote at p1:9464. Locks are still granted, but one more
@@ -493,6 +505,7 @@ tests:
               instance: p3:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockquorumatrisk
               summary: Proxy p3:9464 will lose its quorum if one more node fails
               description: >-
                 Exactly a quorum of nodes can vote at p3:9464. Locks are still granted, but one more
@@ -529,6 +542,7 @@ tests:
               node: r1:6379
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockreplicalost
               summary: Node r1:6379 has lost its replica
               description: >-
                 As seen from p1:9464, no replica has followed r1:6379 for a minute. Locking stops if
@@ -564,9 +578,10 @@ tests:
               node: r1:6379
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodedown
               summary: Proxy p1:9464 cannot use Redis server r1:6379
               description: >-
-                As seen from p1:9464, r1:6379 (a lock node or the designated counter's server) is
+                As seen from p1:9464, r1:6379 (a lock node or the counter server) is
                 down, is unresponsive, rejects writes or cannot vote. First step: run curl
                 'http://p1:9464/readyz?verbose' for the reason. If other proxies reach the server,
                 check this proxy's network. Otherwise start or replace the server.
@@ -624,6 +639,7 @@ tests:
               node: r1:6379
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodequarantined
               summary: Node r1:6379 has been unable to vote at p1:9464 for 10 minutes
               description: >-
                 p1:9464 has not counted the votes of r1:6379 for longer than a default quarantine.
@@ -660,6 +676,7 @@ tests:
               reason: foreign
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodeforeign
               summary: Node r1:6379 does not match the configuration of proxy p1:9464
               description: >-
                 The membership record on r1:6379 does not match the configuration of p1:9464, so the
@@ -698,6 +715,7 @@ tests:
               node: r1:6379
               severity: info
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknoderestarted
               summary: Node r1:6379 has a new Redis process
               description: >-
                 r1:6379 restarted, failed over or moved in the last 10 minutes, and had to recover.
@@ -726,6 +744,7 @@ tests:
               node: r1:6379
               severity: info
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknoderestarted
               summary: Node r1:6379 has a new Redis process
               description: >-
                 r1:6379 restarted, failed over or moved in the last 10 minutes, and had to recover.
@@ -762,6 +781,7 @@ tests:
               node: r1:6379
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknoderesumed
               summary: Node r1:6379 may have lost locks
               description: >-
                 r1:6379 restarted, failed over, was emptied or had a clock step in the last 10
@@ -786,6 +806,7 @@ tests:
               node: r1:6379
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknoderesumed
               summary: Node r1:6379 may have lost locks
               description: >-
                 r1:6379 restarted, failed over, was emptied or had a clock step in the last 10
@@ -811,6 +832,7 @@ tests:
               group: default
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockmanylongholds
               summary: Node group default is approaching its limit of long holds
               description: >-
                 A node lists 80000 long holds, and refuses new ones at 100000. They include drop-in
@@ -834,6 +856,7 @@ tests:
               node: r1:6379
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodeevicting
               summary: Node r1:6379 is evicting keys, which can include locks
               description: >-
                 r1:6379 evicted keys in the last 10 minutes. Under the resume policy, an evicted
@@ -862,6 +885,7 @@ tests:
               op: batch
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodeslow
               summary: Redis server r1:6379 responds slowly to p1:9464
               description: >-
                 6.667% of the calls from p1:9464 to r1:6379 took longer than 500 ms, the default
@@ -909,6 +933,7 @@ tests:
               kind: server_error
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodeerrors
               summary: Operations on r1:6379 are failing (server_error)
               description: >-
                 Operations from p1:9464 on r1:6379 are failing at 0.1 per second, although the
@@ -922,6 +947,7 @@ tests:
               kind: mailbox_full
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocknodeerrors
               summary: Operations on r1:6379 are failing (mailbox_full)
               description: >-
                 Operations from p1:9464 on r1:6379 are failing at 0.2 per second, although the
@@ -975,6 +1001,7 @@ tests:
               node: r1:6379
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockclockoffset
               summary: The clocks of r1:6379 and p1:9464 differ
               description: >-
                 The wall clock of r1:6379 differs from that of p1:9464 by 1.5s. An offset alone is
@@ -1010,6 +1037,7 @@ tests:
               node: r1:6379
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockclockdrift
               summary: The clocks of r1:6379 and p1:9464 are drifting apart
               description: >-
                 The clock rates of r1:6379 and p1:9464 differ by 0.15%. Above nodes.drift_factor
@@ -1044,6 +1072,7 @@ tests:
               instance: p1:9464
               severity: critical
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlocktokensunavailable
               summary: Proxy p1:9464 cannot get fencing tokens
               description: >-
                 p1:9464 keeps failing to get fencing tokens for locks that have a quorum. Requests
@@ -1087,6 +1116,7 @@ tests:
               rpc: Acquire
               severity: critical
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockunavailable
               summary: Proxy p1:9464 is failing Acquire requests with UNAVAILABLE
               description: >-
                 6% of the Acquire requests at p1:9464 fail with UNAVAILABLE. The cause is a missing
@@ -1148,6 +1178,7 @@ tests:
               instance: p1:9464
               severity: critical
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockattemptsabandoned
               summary: Acquire requests at p1:9464 time out before Redis responds
               description: >-
                 6% of the attempts at p1:9464 are abandoned, because the caller's deadline passes or
@@ -1159,6 +1190,7 @@ tests:
               instance: p2:9464
               severity: critical
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockattemptsabandoned
               summary: Acquire requests at p2:9464 time out before Redis responds
               description: >-
                 100% of the attempts at p2:9464 are abandoned, because the caller's deadline passes or
@@ -1208,6 +1240,7 @@ tests:
               outcome: resource_exhausted
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockoverloaded
               summary: Proxy p1:9464 is rejecting Acquire requests
               description: >-
                 p1:9464 has reached a limit and rejects 0.1 Acquire requests per second with
@@ -1244,6 +1277,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockwaitsinvain
               summary: Many waiters at p1:9464 give up without the lock
               description: >-
                 11% of the clients that waited for a lock at p1:9464 gave up,
@@ -1300,6 +1334,7 @@ tests:
               rpc: Renew
               severity: critical
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockrenewalsfailing
               summary: Lease renewals at p1:9464 are failing
               description: >-
                 6% of the renewals at p1:9464 fail, so holders lose their locks while they work.
@@ -1353,6 +1388,7 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockdeadlock
               summary: Clients at p1:9464 are deadlocked
               description: >-
                 p1:9464 has detected 1 deadlock cycle(s), in which clients wait for each other's
@@ -1379,6 +1415,7 @@ tests:
               outcome: no_quorum
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockrenewalswithoutquorum
               summary: Renewals at p1:9464 found no quorum, so jobs may have ended
               description: >-
                 About 1 renewal(s) got no quorum in time in the last 10 minutes. Unless a retry
@@ -1412,6 +1449,7 @@ tests:
               reason: not_held_by_quorum
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockleaseslost
               summary: Leases were lost at p1:9464 (not_held_by_quorum)
               description: >-
                 About 1 lease(s) were lost at p1:9464 in the last 10 minutes (not_held_by_quorum).
@@ -1428,6 +1466,7 @@ tests:
               reason: not_held_by_quorum
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockleaseslost
               summary: Leases were lost at p1:9464 (not_held_by_quorum)
               description: >-
                 About 1 lease(s) were lost at p1:9464 in the last 10 minutes (not_held_by_quorum).
@@ -1474,6 +1513,7 @@ tests:
               rpc: Release
               severity: warning
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockreleasedtoolate
               summary: Clients at p1:9464 are releasing expired leases
               description: >-
                 6% of the releases at p1:9464 return NOT_HELD, because the lease had expired or was

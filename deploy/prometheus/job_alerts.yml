@@ -8,6 +8,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockjoboverdue
           summary: The job {{ $labels.lock }} is overdue
           description: >-
             The period that was last due has no successful run.
@@ -19,6 +20,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/troubleshooting.md#redlockjobnotchecked
           summary: The job {{ $labels.lock }} has not been checked for an hour
           description: >-
             `redlockd job --metrics` fails or no longer runs.

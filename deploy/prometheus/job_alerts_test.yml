@@ -20,6 +20,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, lock: report}
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockjoboverdue
               summary: The job report is overdue
               description: >-
                 The period that was last due has no successful run.
@@ -44,6 +45,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, lock: report}
             exp_annotations:
+              runbook_url: docs/troubleshooting.md#redlockjobnotchecked
               summary: The job report has not been checked for an hour
               description: >-
                 `redlockd job --metrics` fails or no longer runs.

@@ -103,4 +103,8 @@ topologySpreadConstraints: []
 # These two need the Prometheus Operator. Set the labels that your Prometheus selects.
 podMonitor: {enabled: false, labels: {}}
 # The rules cover all proxies that a Prometheus scrapes, so enable them in only one release.
-prometheusRule: {enabled: false, labels: {}}
+prometheusRule:
+  enabled: false
+  labels: {}
+  # The address of your copy of docs/troubleshooting.md. Each alert links to its section there.
+  runbookUrl: ""

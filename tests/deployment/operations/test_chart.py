@@ -221,6 +221,15 @@ class Chart(SandboxTest):
         for kind in ["PodMonitor", "PodDisruptionBudget"]:
             self.assertEqual(only(kind, documents)["spec"]["selector"]["matchLabels"], labels)
 
+    def test_the_alerts_link_to_the_given_runbook(self) -> None:
+        page = "https://git.example/redlockd/runbook.md"
+        documents = render_chart(prometheusRule={"enabled": True, "runbookUrl": page})
+
+        rules = [rule for group in only("PrometheusRule", documents)["spec"]["groups"] for rule in group["rules"]]
+        links = {rule["alert"]: rule["annotations"]["runbook_url"] for rule in rules}
+        self.assertIn("RedlockNoQuorum", links)
+        self.assertEqual(links, {alert: f"{page}#{alert.lower()}" for alert in links})
+
     def test_a_copy_of_the_folder_renders(self) -> None:
         copy = shutil.copytree(manifests.CHART, self.directory / "chart", symlinks=True)
 

@@ -197,6 +197,34 @@ fn every_alert_is_tested_and_documented() {
     }
 }
 
+#[test]
+fn every_alert_links_to_its_section_of_the_runbook() {
+    let runbook = read("docs/troubleshooting.md");
+    let mut sections: Vec<&str> = runbook
+        .lines()
+        .filter_map(|line| line.strip_prefix("### "))
+        .filter(|heading| heading.starts_with("Redlock"))
+        .collect();
+
+    let rule_files: Vec<String> = files(&root().join("deploy/prometheus"), &["yml"])
+        .iter()
+        .filter(|file| file.to_string_lossy().ends_with("alerts.yml"))
+        .map(|file| fs::read_to_string(file).unwrap())
+        .collect();
+    let mut alerts = Vec::new();
+    for rule in rule_files.iter().flat_map(|text| text.split("- alert: ").skip(1)) {
+        let name = first_word(rule);
+        let annotation = format!("runbook_url: docs/troubleshooting.md#{}", name.to_lowercase());
+        assert!(rule.lines().any(|line| line.trim() == annotation), "{name} lacks `{annotation}`");
+        assert!(sections.contains(&name), "docs/troubleshooting.md lacks `### {name}`");
+        alerts.push(name);
+    }
+
+    sections.retain(|section| !alerts.contains(section));
+    assert!(sections.is_empty(), "docs/troubleshooting.md describes unknown alerts: {sections:?}");
+    assert!(alerts.len() > 20, "the test checked too little: {alerts:?}");
+}
+
 /// Returns the repository's Markdown files below `folder`.
 fn documents(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();

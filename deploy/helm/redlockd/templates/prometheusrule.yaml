@@ -1,5 +1,11 @@
 {{- if .Values.prometheusRule.enabled }}
 {{- $rules := .Files.Get "alerts.yml" | fromYaml }}
+{{- $runbook := .Values.prometheusRule.runbookUrl | default "docs/troubleshooting.md" }}
+{{- range $rules.groups }}
+  {{- range .rules }}
+    {{- $_ := set .annotations "runbook_url" (replace "docs/troubleshooting.md" $runbook .annotations.runbook_url) }}
+  {{- end }}
+{{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
