@@ -89,13 +89,11 @@ class OneRedisServer(SandboxTest):
         command = [sys.executable, "-c", f"import {version}; {version}.run_job()"]
         name = f"worker-{next(self.worker_numbers)}"
         worker = self.sandbox.spawn(name, command, self.variables, stdin=subprocess.PIPE)
-        self.sandbox.callback(worker.stdin.close)
         worker.wait_until(lambda: worker.find("^invoice 1"), f"{version} starts the job")
         return worker
 
     def finish_job(self, worker: Process) -> str:
-        worker.stdin.close()
-        worker.wait(TIMEOUT)
+        worker.communicate(timeout=TIMEOUT)  # closes its input
         return worker.log.read_text()
 
     def test_only_workers_that_skip_the_version_with_both_locks_overlap(self) -> None:
