@@ -1,4 +1,4 @@
-"""The README's three setups. A check names every flag that the README does not have."""
+"""The manual's three setups. A check names every flag that the manual does not have."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .redis_server import Redis
 from .sandbox import LOCALHOST, Sandbox
 
 RESUME = ("--nodes-on-data-loss", "resume")
-#: The README's setting for one server.
+#: The manual's setting for one server.
 ONE_SERVER_VARIABLES = {"REDLOCKD_LIMITS_MAX_TTL": "1m"}
 #: With this timeout, a busy machine does not look like a failing node.
 PATIENT = ("--nodes-timeout", "20s")
