@@ -162,6 +162,7 @@ impl Cleanup {
         for lease in leases {
             keys.push(format!("redlockd:about:{lease}"));
             keys.push(format!("redlockd:about:{lease}:renewed"));
+            keys.push(format!("redlockd:about:{lease}:reserved"));
         }
         Ok(keys)
     }

@@ -86,7 +86,8 @@ fn lock_text(head: String, lock: &LockDescription<'_>, votes: &[NodeVote]) -> St
     lines.extend(lock.reservations.iter().map(|lease| below(&reservation_text(lock, lease))));
     lines.extend(lock.subtree_waiter.map(|waiter| below(&subtree_waiter_text(waiter))));
     lines.extend(wait_queue_lines(lock));
-    lines.extend(votes.iter().map(vote_text));
+    let is_reserved = lock.leases.is_empty() && !lock.reservations.is_empty();
+    lines.extend(votes.iter().map(|vote| vote_text(vote, is_reserved)));
     lines.join("\n")
 }
 
@@ -256,12 +257,16 @@ fn vote_json(vote: &NodeVote) -> JsonObject {
         .unless_default("detail", vote.detail.as_str())
 }
 
-fn vote_text(vote: &NodeVote) -> String {
+fn vote_text(vote: &NodeVote, is_reserved: bool) -> String {
+    let state = match vote.state() {
+        NodeVoteState::Holder if is_reserved => "waiter",
+        _ => vote_state_name(vote),
+    };
     let left = format_proto_duration(vote.time_left);
     // The holder's label was already printed above the table.
     let other = if vote.state() == NodeVoteState::Other { &vote.owner } else { "" };
     let more = format!("{other} {}", vote.detail);
-    VOTES.row(&[&format!("  {}", vote.node), vote_state_name(vote), &left, more.trim()])
+    VOTES.row(&[&format!("  {}", vote.node), state, &left, more.trim()])
 }
 
 #[cfg(test)]

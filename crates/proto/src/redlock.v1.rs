@@ -691,8 +691,8 @@ pub struct Holder {
     #[prost(bool, tag = "17")]
     pub released: bool,
     /// Whether the owner is still waiting for another name of its request, and has only reserved this
-    /// one. A reservation blocks other callers, but has no fencing token. This field comes from the wait
-    /// queues, so it can be out of date by about a second.
+    /// one. A reservation blocks other callers, but has no fencing token. The field is set once the
+    /// owner has waited for 100 ms.
     #[prost(bool, tag = "18")]
     pub waiting: bool,
     /// Name in whose queue the owner waits, if `waiting` is set and the caller may see that name.

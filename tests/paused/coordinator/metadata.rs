@@ -59,6 +59,29 @@ async fn lease_metadata_is_stored_after_one_second_or_at_once_with_a_reason() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn each_unreleased_reader_has_an_age_after_one_second() {
+    let world = world(3).await;
+    let read = || hold(&world, AcquireRequest { mode: HoldMode::Shared, ..spec(300_000) });
+    let readers = [read().await, read().await, read().await];
+    world.coordinator.release(&readers[1]).await.unwrap();
+
+    assert!(ttls_after(&world, 900, "redlockd:about:").await.is_empty());
+    let ttls = ttls_after(&world, 100, "redlockd:about:").await;
+    assert!(ttls.iter().all(|ttl| (298_000..=299_000).contains(ttl)), "{ttls:?}");
+
+    let leases = readers.iter().map(|id| lease_id(id.value.as_str().as_bytes()));
+    let found = world.coordinator.lease_metadata(leases).await;
+    assert_eq!(Vec::from_iter(found.iter().map(Option::is_some)), [true, false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_ancestors_of_a_path_get_no_metadata_of_their_own() {
+    let world = world(3).await;
+    hold(&world, super::multi_key::multi_key_spec(&["//a/b/c"])).await;
+    assert_eq!(ttls_after(&world, 1_000, "redlockd:about:").await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_deadlock_is_broken_after_100_ms_and_only_if_its_leases_are_held() {
     for is_stale in [false, true] {
         let world = world(3).await;

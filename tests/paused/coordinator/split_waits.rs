@@ -100,3 +100,73 @@ async fn the_next_request_attempts_no_key_after_an_awaited_one_that_it_has_not_k
     assert_eq!(world.coordinator.waiters(&LockName::new("b").unwrap()), 2);
     assert_eq!(releases(&world), 0, "the request has taken `c` and released it");
 }
+
+/// Returns the key for which the owner of the lock `a` waits, or `None` if it holds its lease.
+async fn awaited_by_owner_of_a(world: &TestCluster) -> Option<LockName> {
+    let leases = world.coordinator.leases(&LockName::new("a").unwrap()).await.unwrap();
+    assert_eq!(leases.len(), 1);
+    world.coordinator.awaited_keys(leases).await.remove(0)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reservation_is_marked_throughout_a_split_wait_and_until_the_grant() {
+    for nodes in [1, 3, 5] {
+        let world = world(nodes).await;
+        let blocker = hold(&world, named("b", spec(300_000))).await;
+        let awaited = Some(blocker.name.clone());
+
+        let first = world.start(part(multi_key_spec(&["a", "b"]), 1, MINUTE)).await;
+        assert_eq!(world.nodes[0].stored("redlockd:about:"), [], "a short wait needs no note");
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(awaited_by_owner_of_a(&world).await, awaited);
+
+        assert_matches!(first.await.unwrap(), Err(AcquireError::Contended { .. }));
+        assert_eq!(awaited_by_owner_of_a(&world).await, awaited, "between two requests");
+        // A stub need not report its earlier wait.
+        let mut second = part(multi_key_spec(&["a", "b"]), 2, MINUTE);
+        second.options.waited = Duration::ZERO;
+        let second = world.start(second).await;
+        assert_eq!(awaited_by_owner_of_a(&world).await, awaited, "in the next request");
+
+        world.coordinator.release(&blocker).await.unwrap();
+        second.await.unwrap().unwrap().delivered();
+        assert_eq!(awaited_by_owner_of_a(&world).await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_overrules_the_mark_of_a_node_that_missed_it() {
+    for stale in 0..3 {
+        let world = world(3).await;
+        let blocker = hold(&world, named("b", spec(300_000))).await;
+        let waiter = world.start(multi_key_spec(&["a", "b"])).await;
+        sleep(Duration::from_millis(200)).await;
+        let lease = world.coordinator.leases(&LockName::new("a").unwrap()).await.unwrap()[0];
+        let key = format!("redlockd:about:{lease}:reserved");
+        let (mark, _) = world.nodes[stale].stored(&key).remove(0);
+
+        world.coordinator.release(&blocker).await.unwrap();
+        waiter.await.unwrap().unwrap().delivered();
+        sleep(Duration::from_millis(5)).await;
+        world.nodes[stale].with(|state| state.server.put(&key, mark.as_ref(), Some(600_000)));
+        assert_eq!(awaited_by_owner_of_a(&world).await, None, "node {stale}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mark_is_rewritten_within_the_ttl_of_its_reservation() {
+    let world = world(3).await;
+    hold(&world, named("b", spec(300_000))).await;
+    let request = multi_key_spec(&["a", "b"]);
+    let ttl = request.ttl.as_duration();
+    let _waiter = world.start(request).await;
+    sleep(Duration::from_millis(200)).await;
+
+    let lease = world.coordinator.leases(&LockName::new("a").unwrap()).await.unwrap()[0];
+    for node in &world.nodes {
+        node.with(|state| state.server.delete(&format!("redlockd:about:{lease}:reserved")));
+    }
+    assert_eq!(awaited_by_owner_of_a(&world).await, None);
+    sleep(ttl / 3).await;
+    assert_eq!(awaited_by_owner_of_a(&world).await, LockName::new("b").ok());
+}

@@ -214,6 +214,15 @@ async fn both_proxies_show_every_type_of_waiter_as_waiting() {
     ];
     for proxy in [&proxy, &other] {
         wait_for_page(proxy, "/", "9 clients waiting in total").await;
+        until("all reservations to be marked", async || {
+            let listed = run(proxy, &["list"]).stdout;
+            let owners = ["picker", "auditor", "mover", "pair", "both"];
+            let is_unmarked = |line: &str| {
+                owners.iter().any(|owner| line.contains(owner)) && !line.contains("(waiting)")
+            };
+            (!listed.lines().any(is_unmarked)).then_some(())
+        })
+        .await;
         for (name, flags, sign, expected) in cases {
             let text = assert_agrees_with_get(proxy, name, flags, sign).await;
             assert_contains(&text, &[expected]);
@@ -244,6 +253,9 @@ async fn both_proxies_show_every_type_of_waiter_as_waiting() {
         assert!(first["waiting"] == true && first["waits_for"] == "last", "{first}");
         assert!(first["outcome"] == "held" && first["fencing_token"].is_null(), "{first}");
 
+        let votes = run(proxy, &["get", "first"]).stdout;
+        assert!(votes.contains(" waiter ") && !votes.contains("holder"), "{votes}");
+
         let listed = run(proxy, &["list"]).stdout;
         assert_contains(&listed, &["pair (waiting)", "picker (waiting)", "mover (waiting)"]);
         assert!(!listed.contains("nested (waiting)"), "{listed}");
@@ -254,6 +266,41 @@ async fn both_proxies_show_every_type_of_waiter_as_waiting() {
     for proxy in [&proxy, &other] {
         wait_for_page(proxy, "/lock?name=first", ">held</span></h1>").await;
     }
+}
+
+#[tokio::test]
+async fn a_waiting_reader_hides_no_granted_one_and_leaves_no_note() {
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let mut client = proxy.client().await;
+    let blocker = granted(&mut client, lease("last", "ann")).await.lock_id;
+    granted(&mut client, AcquireRequest { ttl: seconds(200), ..reader("cfg", "ann") }).await;
+
+    // The reservation expires last, so the nodes report it for the whole lock.
+    let request = AcquireRequest {
+        more_names: vec!["last".to_owned()],
+        ttl: seconds(290),
+        wait: seconds(200),
+        ..reader("cfg", "pair")
+    };
+    let mut waiting_client = client.clone();
+    let waiter = tokio::spawn(async move { granted(&mut waiting_client, request).await });
+    until("the reservation to be marked", async || {
+        run(&proxy, &["get", "cfg"]).stdout.contains("pair is waiting").then_some(())
+    })
+    .await;
+
+    let state: Value =
+        serde_json::from_str(&run(&proxy, &["get", "cfg", "-o", "json"]).stdout).unwrap();
+    assert!(state["owner"] == "ann" && state["waiting"].is_null(), "{state}");
+    let listed = run(&proxy, &["list", "cfg"]).stdout;
+    assert!(listed.contains("ann") && !listed.contains("(waiting)"), "{listed}");
+
+    release(&mut client, &blocker).await;
+    release(&mut client, &waiter.await.unwrap().lock_id).await;
+    until("the notes to be deleted", async || {
+        cluster.nodes[0].cli(&["KEYS", "redlockd:about:*:reserved"]).is_empty().then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -49,13 +49,7 @@ impl Api {
 
     /// Fills in the lease metadata of every lock in a listing.
     pub(super) async fn add_lock_metadata(&self, locks: &mut [proto::HeldLock]) {
-        let leases: Result<Vec<_>, _> = locks
-            .iter()
-            .map(|lock| {
-                LockName::parse_stored(&lock.name).map(|name| (name, parse_lease_id(&lock.lease)))
-            })
-            .collect();
-        let leases = leases.unwrap_or_default();
+        let leases = listed_leases(locks);
         let metadata = self.router.lease_metadata(&leases).await;
 
         for ((lock, (name, _)), metadata) in locks.iter_mut().zip(&leases).zip(metadata) {
@@ -107,6 +101,14 @@ fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
     (peer.to_owned(), identity)
 }
 
-fn parse_lease_id(text: &str) -> LeaseId {
+/// Returns the name and the lease ID of each entry of a listing.
+pub(super) fn listed_leases(locks: &[proto::HeldLock]) -> Vec<(LockName, LeaseId)> {
+    let leases = locks.iter().map(|lock| {
+        LockName::parse_stored(&lock.name).map(|name| (name, parse_lease_id(&lock.lease)))
+    });
+    leases.collect::<Result<_, _>>().unwrap_or_default()
+}
+
+pub(super) fn parse_lease_id(text: &str) -> LeaseId {
     LeaseId::parse(text).unwrap_or(LeaseId(0))
 }

@@ -1,22 +1,24 @@
 //! Marks the waiters that block a name in `Get`, `List` and `Overview` responses.
 //!
-//! Such a waiter has either [reserved](Reservations) the name, or requests a subtree above it.
-
-use std::collections::BTreeMap;
+//! Such a waiter has either [reserved](redlockd_engine::waiting::reservations) the name, or
+//! requests a subtree above it.
 
 use futures::future::join_all;
+use redlockd_cluster::coordinator::inspect::hierarchical_locks::RelatedPathLocks;
 use redlockd_engine::admission::permissions::PermissionSet;
 use redlockd_engine::keyspace::multi_key::ancestor_names;
-use redlockd_engine::lease::{HoldMode, LeaseId, LockName};
-use redlockd_engine::waiting::reservations::Reservations;
+use redlockd_engine::lease::{HoldMode, LockName};
 use redlockd_engine::waiting::wait_report::WaitReport;
 
-use super::convert::display_name;
+use super::convert::{self, display_name};
 use super::error::ApiError;
 use super::handle::Api;
-use super::lease_metadata::all_holders;
+use super::lease_metadata::{all_holders, listed_leases, parse_lease_id};
 use super::list_waits::{is_visible, proto_waiter};
-use crate::proto;
+use crate::proto::{self, get_response::State};
+
+/// The maximum number of leases on a shared key that are read only to find its reservations.
+const MAX_CHECKED_LEASES: u32 = 1_000;
 
 impl Api {
     /// Marks the holders that are still waiting, and adds any waiter for a subtree above `name`.
@@ -26,56 +28,86 @@ impl Api {
         response: &mut proto::GetResponse,
         visibility: Option<&PermissionSet>,
     ) -> Result<(), ApiError> {
-        let reports = self.router.waits_in_group_of(name).await;
-        let reservations = Reservations::new(&reports);
+        self.mark_waiting_holders(name, response, visibility).await;
 
-        for holder in all_holders(response) {
-            let lease = LeaseId::parse(&holder.lease);
-            let Some(awaited) = lease.and_then(|it| reservations.awaited_by(it)) else { continue };
-            holder.waiting = true;
-            holder.fencing_token = None;
-            if is_visible(display_name(awaited), visibility) {
-                holder.waits_for = display_name(awaited).to_owned();
-            }
-        }
-
-        let tree = name.tree();
-        if response.leases_below > 0 && reservations.may_include(&tree) {
-            let mut below = self.router.leases(&tree).await?;
-            below.retain(|lease| reservations.awaited_by(*lease).is_none());
-            response.leases_below = u32::try_from(below.len()).unwrap_or(u32::MAX);
+        if (1..=MAX_CHECKED_LEASES).contains(&response.leases_below) {
+            let below = self.router.leases(&name.tree()).await?;
+            let below: Vec<_> = below.into_iter().map(|lease| (name.clone(), lease)).collect();
+            let awaited = self.router.awaited_keys(&below).await;
+            let granted = awaited.iter().filter(|key| key.is_none()).count();
+            response.leases_below = u32::try_from(granted).unwrap_or(u32::MAX);
         }
 
         let ancestors = ancestor_names(name);
-        response.tree_waiter =
-            ancestors.iter().find_map(|path| tree_waiter(&reports, path, visibility));
+        if !ancestors.is_empty() {
+            let reports = self.router.waits_in_group_of(name).await;
+            response.tree_waiter =
+                ancestors.iter().find_map(|path| tree_waiter(&reports, path, visibility));
+        }
         Ok(())
     }
 
-    /// Marks the entries of a listing whose owners are still waiting.
-    pub(super) async fn mark_reservations(&self, locks: &mut [proto::HeldLock]) {
-        // A group that serves none of the locks gets no request, since it may be slow or distant.
-        let mut groups: BTreeMap<String, (LockName, Vec<&mut proto::HeldLock>)> = BTreeMap::new();
-        for lock in locks {
-            let Ok(name) = LockName::new(&lock.name) else { continue };
-            groups.entry(self.router.group_of(&name)).or_insert((name, Vec::new())).1.push(lock);
+    /// Marks the reservations among the holders. A shared lock's state then shows a granted reader,
+    /// if there is one.
+    async fn mark_waiting_holders(
+        &self,
+        name: &LockName,
+        response: &mut proto::GetResponse,
+        visibility: Option<&PermissionSet>,
+    ) {
+        let holders = all_holders(response);
+        let leases: Vec<_> =
+            holders.iter().map(|holder| (name.clone(), parse_lease_id(&holder.lease))).collect();
+        for (holder, awaited) in holders.into_iter().zip(self.router.awaited_keys(&leases).await) {
+            let Some(awaited) = awaited else { continue };
+            holder.waiting = true;
+            holder.fencing_token = None;
+            if is_visible(display_name(&awaited), visibility) {
+                holder.waits_for = display_name(&awaited).to_owned();
+            }
         }
 
+        if let Some(State::Held(held)) = &mut response.state
+            && held.waiting
+            && held.holders > 1
+            && let Some(reader) = response.holders.iter().find(|reader| !reader.waiting)
+        {
+            *held = proto::Holder { holders: held.holders, ..reader.clone() };
+        }
+    }
+
+    /// Marks the entries of a listing whose owners are still waiting. A shared lock's entry shows a
+    /// granted reader instead, if there is one.
+    pub(super) async fn mark_reservations(&self, locks: &mut [proto::HeldLock]) {
+        let leases = listed_leases(locks);
+        let awaited = self.router.awaited_keys(&leases).await;
+
         let mut marks = Vec::new();
-        for (name, locks) in groups.into_values() {
-            marks.push(async move {
-                let reports = self.router.waits_in_group_of(&name).await;
-                let reservations = Reservations::new(&reports);
-                for lock in locks {
-                    let lease = LeaseId::parse(&lock.lease);
-                    if lease.and_then(|lease| reservations.awaited_by(lease)).is_some() {
-                        lock.waiting = true;
-                        lock.fencing_token = None;
-                    }
-                }
-            });
+        for ((lock, (name, _)), awaited) in locks.iter_mut().zip(&leases).zip(awaited) {
+            if awaited.is_some() {
+                marks.push(self.mark_reservation(name, lock));
+            }
         }
         join_all(marks).await;
+    }
+
+    async fn mark_reservation(&self, name: &LockName, lock: &mut proto::HeldLock) {
+        lock.fencing_token = None;
+        lock.waiting = true;
+        if !(2..=MAX_CHECKED_LEASES).contains(&lock.holders) {
+            return;
+        }
+
+        let Ok(status) = self.router.get(name).await else { return };
+        let mut response = convert::holding(status, &RelatedPathLocks::default(), 0, Vec::new());
+        self.mark_waiting_holders(name, &mut response, None).await;
+        if let Some(reader) = response.holders.into_iter().find(|reader| !reader.waiting) {
+            lock.owner = reader.owner;
+            lock.lease = reader.lease;
+            lock.time_left = reader.time_left;
+            lock.revoked = reader.revoked;
+            lock.waiting = false;
+        }
     }
 }
 

@@ -14,10 +14,10 @@ use redlockd_engine::waiting::wait_report::WaitReport;
 use tokio::time::Instant;
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::NoQuorum;
 use crate::coordinator::inspect::background_scan::ScanConsumer;
 use crate::coordinator::inspect::history::HistoryQueryResult;
 use crate::coordinator::inspect::listing::{ListedLock, LockListPage};
+use crate::coordinator::{Coordinator, NoQuorum};
 
 /// A wrapper around a scan consumer that filters out locks which have moved to another group.
 struct MovedLockFilter<'a, C> {
@@ -189,7 +189,23 @@ impl NodeGroupRouter {
         &self,
         leases: &[(LockName, LeaseId)],
     ) -> Vec<Option<(LeaseMetadata, Duration)>> {
-        let mut all = vec![None; leases.len()];
+        self.read_by_group(leases, |group, ids| async move {
+            group.lease_metadata(ids.into_iter()).await
+        })
+        .await
+    }
+
+    /// Returns the key for which the owner of each lease waits, or `None` for a granted lease.
+    pub async fn awaited_keys(&self, leases: &[(LockName, LeaseId)]) -> Vec<Option<LockName>> {
+        self.read_by_group(leases, |group, ids| async move { group.awaited_keys(ids).await }).await
+    }
+
+    /// Calls `read` with each group's leases. Returns the results in the order of `leases`.
+    async fn read_by_group<T: Clone, F: Future<Output = Vec<Option<T>>>>(
+        &self,
+        leases: &[(LockName, LeaseId)],
+        read: impl Fn(Arc<Coordinator>, Vec<LeaseId>) -> F,
+    ) -> Vec<Option<T>> {
         // Groups are assigned before the first read, so that a routing change cannot skip a lease.
         let serving: Vec<_> = leases
             .iter()
@@ -197,15 +213,19 @@ impl NodeGroupRouter {
             .collect();
 
         // A group that serves none of the leases gets no request, since it may be slow or distant.
+        let mut reads = Vec::new();
         for group in self.iter() {
             let ours =
                 leases.iter().enumerate().filter(|(at, _)| serving[*at] == Some(&group.name));
             let (indexes, ids): (Vec<usize>, Vec<LeaseId>) =
                 ours.map(|(at, (_, lease))| (at, *lease)).unzip();
-            let metadata = group.first().lease_metadata(ids.into_iter()).await;
-            for (index, metadata) in indexes.into_iter().zip(metadata) {
-                all[index] = metadata;
-            }
+            let results = read(group.first().clone(), ids);
+            reads.push(async move { indexes.into_iter().zip(results.await) });
+        }
+
+        let mut all = vec![None; leases.len()];
+        for (index, result) in join_all(reads).await.into_iter().flatten() {
+            all[index] = result;
         }
         all
     }

@@ -1,45 +1,74 @@
-//! Distinguishes the keys that waiters have reserved from granted leases.
+//! Distinguishes the keys that waiters have reserved from granted leases
+//! (`docs/design/protocol/sessions.md`, "Reservations").
 //!
 //! A waiting multi-key request keeps the keys before the one that it waits for. The nodes store
-//! such a *reservation* like any lease, so only the [wait reports](super::wait_report) reveal it.
+//! such a *reservation* like any lease, so only a note under its lease ID reveals it.
 
-use std::collections::HashMap;
+use std::time::Duration;
 
-use super::wait_report::WaitReport;
-use crate::lease::{LeaseId, LockName};
+use crate::lease::LockName;
 
-/// The keys that the reported waiters have reserved.
-#[derive(Debug)]
-pub struct Reservations<'a>(HashMap<LeaseId, Reservation<'a>>);
+/// The wait after which a request's reservations get a note. Shorter waits cause no writes.
+const NOTE_DELAY: Duration = Duration::from_millis(100);
 
-#[derive(Debug)]
-struct Reservation<'a> {
-    key: &'a LockName,
-    awaited: &'a LockName,
+const GRANTED: &str = "granted";
+const WAITING_PREFIX: &str = "waits for ";
+
+/// Returns the time until the reservations of a request that has `waited` get a note.
+///
+/// A retry has no delay, because it replaces the lease IDs that an earlier request has marked.
+pub fn note_delay(waited: Duration, is_retry: bool) -> Duration {
+    if is_retry { Duration::ZERO } else { NOTE_DELAY.saturating_sub(waited) }
 }
 
-impl<'a> Reservations<'a> {
-    /// Collects the reservations in `reports`.
-    ///
-    /// The reports also list the granted leases in `while_holding`, but under their lasting IDs,
-    /// which match no lease ID.
-    pub fn new(reports: &'a [WaitReport]) -> Self {
-        let mut all = HashMap::new();
-        for queue in reports.iter().flat_map(|report| &report.queues) {
-            for held in queue.first.iter().flat_map(|waiter| &waiter.holds) {
-                all.insert(held.lease, Reservation { key: &held.name, awaited: &queue.name });
-            }
+/// The state of a key that a waiter has reserved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReservationNote {
+    /// The owner waits for this other key.
+    Waiting(LockName),
+    /// The owner has received its lease.
+    Granted,
+}
+
+impl ReservationNote {
+    /// Serializes the note to the text that the nodes store.
+    pub fn write(&self) -> String {
+        match self {
+            Self::Waiting(key) => format!("{WAITING_PREFIX}{}", key.as_str()),
+            Self::Granted => GRANTED.to_owned(),
         }
-        Self(all)
     }
 
-    /// Returns the key for which the owner of `lease` waits, or `None` if it is no reservation.
-    pub fn awaited_by(&self, lease: LeaseId) -> Option<&'a LockName> {
-        self.0.get(&lease).map(|reservation| reservation.awaited)
+    /// Returns whether a stored note is final. It overrules the note of a node that missed it.
+    pub fn is_final(text: &str) -> bool {
+        text == GRANTED
     }
 
-    /// Returns whether one of the leases on `key` may be a reservation.
-    pub fn may_include(&self, key: &LockName) -> bool {
-        self.0.values().any(|reservation| reservation.key == key)
+    /// Returns the key for which the owner of a stored note waits, or `None` if it does not wait.
+    pub fn awaited_key(text: &str) -> Option<LockName> {
+        LockName::parse_stored(text.strip_prefix(WAITING_PREFIX)?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn only_a_waiting_note_names_a_key(name in "granted|[^\\p{Cc}]{1,20}", is_tree: bool) {
+            let Ok(name) = LockName::new(&name) else { return Ok(()) };
+            let key = if is_tree { name.tree() } else { name };
+
+            let waiting = ReservationNote::Waiting(key.clone()).write();
+            prop_assert_eq!(ReservationNote::awaited_key(&waiting), Some(key));
+            prop_assert!(!ReservationNote::is_final(&waiting));
+
+            let granted = ReservationNote::Granted.write();
+            prop_assert_eq!(ReservationNote::awaited_key(&granted), None);
+            prop_assert!(ReservationNote::is_final(&granted));
+        }
     }
 }

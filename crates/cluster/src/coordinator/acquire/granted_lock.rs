@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use redlockd_engine::fencing::Token;
-use redlockd_engine::lease::LockName;
 use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity};
+use redlockd_engine::lease::{HoldMode, LockName};
 use redlockd_engine::mutant;
 use redlockd_engine::operations::semaphore::slot_of;
 use redlockd_redis::metrics::AttemptOutcome;
@@ -80,6 +80,9 @@ impl GrantedLocks for VoteCollector {
             self.handovers,
             &self.requester.caller_info,
         );
+        if id.mode == HoldMode::Shared && !self.requester.is_part {
+            self.coordinator.young_readers.insert(&id, self.started, self.ttl);
+        }
     }
 
     fn started(&self) -> Instant {

@@ -73,6 +73,14 @@ impl Coordinator {
         for (id, caller_info, ttl) in self.lease_cache.take_unpublished(self.env.now()) {
             self.write_metadata(&id, &caller_info, ttl, None);
         }
+
+        // Another proxy may have released such a lease. Its metadata therefore ends with its TTL,
+        // unless a renewal rewrites it.
+        for (id, left) in self.young_readers.take_due(self.env.now()) {
+            let text = self.metadata_of(&id, &CallerInfo::default()).write().into();
+            let write = notes::write(metadata_key_of(&id.value), text, ceil_millis(left));
+            post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), write.into());
+        }
     }
 
     /// Caches a lease that was delivered to its holder, and writes its metadata immediately if the
@@ -129,23 +137,25 @@ impl Coordinator {
         let age = self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default();
         self.metadata_cleanup.on_written(&id.value, age);
 
-        let since = id.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let metadata = LeaseMetadata {
-            since_ms: u64::try_from(since.as_millis()).unwrap_or_default(),
-            proxy: self.name().to_owned(),
-            peer: caller_info.peer.clone(),
-            reason: caller_info.reason.clone(),
-        };
-
         let ms = u64::try_from(LeaseMetadata::key_ttl(ttl).as_millis()).unwrap_or(u64::MAX);
         let key = metadata_key_of(&id.value);
-        let text = metadata.write().into();
+        let text = self.metadata_of(id, caller_info).write().into();
         let write = match before {
             None => notes::write(key, text, ms),
             Some(before) if *before == id.value => notes::renew(key.clone(), text, ms, key),
             Some(before) => notes::renew(key, text, ms, metadata_key_of(before)),
         };
         post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), write.into());
+    }
+
+    fn metadata_of(&self, id: &LockId, caller_info: &CallerInfo) -> LeaseMetadata {
+        let since = id.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        LeaseMetadata {
+            since_ms: u64::try_from(since.as_millis()).unwrap_or_default(),
+            proxy: self.name().to_owned(),
+            peer: caller_info.peer.clone(),
+            reason: caller_info.reason.clone(),
+        }
     }
 
     /// Reads the grant time of each lease, in Unix milliseconds, from a single node. Intended for

@@ -2,7 +2,8 @@
 //! (`docs/design/protocol/sessions.md`, "Lease metadata").
 //!
 //! Most leases are released before they have metadata, and need no deletion. A *young* lease, one
-//! of less than a second, has metadata only if it has a reason or a long hold, or was renewed.
+//! of less than a second, has metadata only if it has a reason or a long hold, or was renewed or
+//! reserved.
 
 use std::mem;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use rustc_hash::FxHashSet;
 
 use super::lease_metadata::{metadata_key, renewal_key};
+use super::reservation_notes::reservation_key;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::post_to_all;
 
@@ -86,7 +88,9 @@ impl Coordinator {
     /// Queues the deletions that are due. Call this once per [`CLEANUP_INTERVAL`].
     pub(crate) fn clean_up_metadata(&self) {
         for leases in self.metadata_cleanup.advance().chunks(BATCH_SIZE) {
-            let keys = leases.iter().flat_map(|lease| [metadata_key(*lease), renewal_key(*lease)]);
+            let keys = leases.iter().flat_map(|lease| {
+                [metadata_key(*lease), renewal_key(*lease), reservation_key(*lease)]
+            });
             let op = notes::delete(&Vec::from_iter(keys)).into();
             post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.now(), op);
         }
