@@ -332,6 +332,13 @@ client.delete("shop:job")
             self.redis.get("reused")
             self.assertEqual(len(warnings), 1)
 
+    def test_a_release_with_a_copied_token_watches_the_key(self) -> None:
+        self.redis.set("job", "token")
+        with self.installed() as warnings:
+            self.redis.lock("job").do_release("token")
+            self.redis.get("job")
+        self.assertEqual(len(warnings), 1)
+
     def test_invalid_arguments_and_a_broken_log_change_no_outcome(self) -> None:
         with self.installed():
             self.use_lock("job")

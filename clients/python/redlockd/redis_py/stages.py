@@ -65,15 +65,20 @@ class StagedLock:
         self._stays_in_redis = task_queues.is_broker_lock(lock)
         if self._stays_in_redis:
             settings = settings._replace(uses_redis=True, uses_redlockd=False)
-        else:
-            plain_commands.watch(lock, settings)
         self._settings = settings
         self._driver = driver
         self._original = driver.original
         #: Whether a release of the key continues after this call's cancellation.
         self._has_detached_release = False
 
-    @property
+    def watch(self) -> None:
+        """Records the use of the lock, so that plain commands on its key are reported."""
+        if self._stays_in_redis:
+            return
+        keyless = None if self._settings.uses_redis else plain_commands.KeylessLock(self._settings.client, self._name)
+        plain_commands.watch(self._lock, keyless)
+
+    @functools.cached_property
     def _name(self) -> str:
         return lock_name(self._settings.namespace, *library.locate_key(self._lock))
 
@@ -281,6 +286,7 @@ class StagedLock:
         """Releases the lock of `token`, or raises `LockNotOwnedError`."""
         grant = self._find_grant(token)
         if grant is None:
+            self.watch()
             was_held = await self.release_by_name(library.encode(self._lock, token))
         else:
             was_held = await self._release_grant(grant)
