@@ -39,7 +39,7 @@ _WORK_TIMEOUT = 7.0
 
 # Blocking calls move to the background thread while this many are active. With fewer, the thread
 # switches cost more than batches save.
-_MIN_ACTIVE_CALLS = 24
+_MIN_ACTIVE_CALLS = 12
 
 
 class Engine:
