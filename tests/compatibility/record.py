@@ -116,6 +116,16 @@ def take_locks(proxy: Proxy, all_types: bool) -> Iterator[Line]:
         yield {"job": job, "at": int(time.time())}
 
 
+def shorten_hold_without(proxy: Proxy, node: Redis) -> Line:
+    """Shortens a hold from 20 to 9 hours while `node` runs no scripts, so that it keeps the old length."""
+    hold = [proxy.sandbox.binary, "hold", "--server", proxy.url, "--owner", "ann", "--reason", "freeze", "shortened"]
+    run(*hold, "--for", "20h")
+    wait_until(lambda: int(node.command("PTTL", "lock:shortened")) > 19 * 3_600_000, "the node stores the hold")
+    node.command("ACL", "SETUSER", "default", "-@scripting")
+    run(*hold, "--for", "9h", "--replace")
+    return {"hold": "shortened"}
+
+
 def dump_keys(servers: dict[str, Redis]) -> Iterator[Line]:
     """Returns each key once for all servers that store the same value."""
     keys: dict[str, Line] = {}
@@ -143,7 +153,9 @@ def record(sandbox: Sandbox, counter: str) -> None:
     proxy.wait_until_ready()
     lines = [{"file": name, "text": text} for name, text in files.items()]
     lines += take_locks(proxy, all_types=counter == "quorum")
+    lines.append(shorten_hold_without(proxy, servers["c"]))
     proxy.process.stop(grace=30)
+    servers["c"].command("ACL", "SETUSER", "default", "+@scripting")
 
     text = "".join(json.dumps(line) + "\n" for line in [*lines, *dump_keys(servers)])
     text = text.replace(str(sandbox.directory), "<directory>")

@@ -147,7 +147,8 @@ fn check_job(proxy: &Proxy, job: &Value) {
 
 async fn check_hold(proxy: &Proxy, name: &str) {
     let refusal = contended(&mut proxy.client().await, request_for(name)).await;
-    assert!(std_duration(refusal.retry_after) > Duration::from_hours(8), "{refusal:?}");
+    let left = std_duration(refusal.retry_after);
+    assert!(left > Duration::from_hours(8) && left < Duration::from_hours(10), "{refusal:?}");
     assert_contains(&run(proxy, &["list", name]).stdout, &["hold until", "freeze"]);
     assert_eq!(run(proxy, &["unhold", name]).code, 0);
 }
