@@ -1,6 +1,7 @@
 //! The failure of a connection, with the causes that decide a command's advice.
 
 use std::error::Error;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::{fmt, io};
 
 use redlock_types::tls_error::TlsProblem;
@@ -31,9 +32,8 @@ impl OpenError {
         Self {
             text: reason(error),
             tls_problem: causes().find_map(|cause| TlsProblem::of(&cause.to_string())),
-            is_closed_by_server: io_errors.any(|it| {
-                matches!(it.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof)
-            }),
+            is_closed_by_server: io_errors
+                .any(|it| matches!(it.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)),
         }
     }
 
@@ -58,5 +58,17 @@ impl From<String> for OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_read_or_write_shows_that_a_server_accepted_the_connection() {
+        let is_closed = |kind| OpenError::of(&io::Error::from(kind)).is_closed_by_server;
+        assert_eq!([BrokenPipe, ConnectionReset, UnexpectedEof].map(is_closed), [true; 3]);
+        assert!(!is_closed(io::ErrorKind::ConnectionRefused));
     }
 }
