@@ -55,22 +55,9 @@ pub fn run(args: &DevArgs) -> ExitCode {
     }
 }
 
-/// Returns the default that `redlockd dev --help` shows for the key `path`, or `None` if it is that
-/// of `redlockd serve`.
-pub(super) fn default_in_help(path: &str) -> Option<&'static str> {
-    match path {
-        "nodes.bootstrap" => Some("now"),
-        "drain_delay" => Some("0s"),
-        "log.level" => Some("warn"),
-        "access.enforce" => Some("false, or true with access.file"),
-        "fencing.counter" => Some("designated, or quorum with --cluster"),
-        _ => None,
-    }
-}
-
 /// Returns the configuration with the started servers and the defaults for development.
 ///
-/// [`default_in_help`] must list each of these defaults.
+/// `dev_default` in `args.rs` must list each of these defaults.
 fn layers_with_servers(args: &DevArgs, cluster: &Cluster, urls: &str) -> Layers {
     let mut layers = args.layers();
     layers.set_default("nodes.bootstrap", "now".to_owned(), Origin::Dev);
