@@ -285,7 +285,7 @@ async fn a_waiting_reader_hides_no_granted_one_and_leaves_no_note() {
     let mut waiting_client = client.clone();
     let waiter = tokio::spawn(async move { granted(&mut waiting_client, request).await });
     until("the reservation to be marked", async || {
-        run(&proxy, &["get", "cfg"]).stdout.contains("pair is waiting").then_some(())
+        run(&proxy, &["get", "cfg"]).stdout.contains("pair has reserved").then_some(())
     })
     .await;
 
