@@ -55,18 +55,23 @@ def run_blocking[T](work: Coroutine[Any, Any, T], is_closed: Callable[[], bool] 
     An interrupt during a wait goes straight to the caller. The coroutine is only closed.
     """
     try:
-        wait = work.send(None)
-        while not is_closed():
-            left = wait.deadline - clock.now()
-            ready = _select(wait, POLL_INTERVAL if left > POLL_INTERVAL else max(left, 0.0))
-            if ready or clock.now() >= wait.deadline:
-                wait = work.send(ready)
-        raise Unavailable(CLOSED)
+        ready = None
+        while True:
+            ready = _block(work.send(ready), is_closed)
     except StopIteration as finished:
         result: T = finished.value
         return result
     finally:
         work.close()
+
+
+def _block(wait: Wait, is_closed: Callable[[], bool]) -> Sequence[socket.socket]:
+    while not is_closed():
+        left = wait.deadline - clock.now()
+        ready = _select(wait, POLL_INTERVAL if left > POLL_INTERVAL else max(left, 0.0))
+        if ready or clock.now() >= wait.deadline:
+            return ready
+    raise Unavailable(CLOSED)
 
 
 def _select(wait: Wait, timeout: float) -> Sequence[socket.socket]:

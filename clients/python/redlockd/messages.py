@@ -1,7 +1,6 @@
 """The JSON encoding of durations, responses and errors."""
 
 import json
-from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from .errors import Error, Invalid, NotAllowed, Unavailable, sanitize
@@ -42,24 +41,6 @@ _CODE_NAMES = {
 _ENCODER = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 _DECODER = json.JSONDecoder()
 
-# `JSONEncoder.encode` creates a C encoder for each message, which takes longer than the encoding.
-# That class is undocumented, so another interpreter may lack it.
-_encode_chunks: Callable[[Message, Any], Iterable[str]]
-try:
-    _encode_chunks = json.encoder.c_make_encoder(  # type: ignore[attr-defined]
-        markers=None,
-        default=_ENCODER.default,
-        encoder=json.encoder.encode_basestring_ascii,
-        indent=None,
-        key_separator=":",
-        item_separator=",",
-        sort_keys=False,
-        skipkeys=False,
-        allow_nan=True,
-    )
-except AttributeError, TypeError:
-    _encode_chunks = _ENCODER.iterencode
-
 
 class Renewal(NamedTuple):
     """A proxy's `renewed` or `lost` result."""
@@ -74,7 +55,7 @@ class Renewal(NamedTuple):
 
 def encode(message: Message) -> bytes:
     """Returns the body of a request, which is ASCII without optional spaces."""
-    return "".join(_encode_chunks(message, 0)).encode()
+    return _ENCODER.encode(message).encode()
 
 
 def decode(response: Response) -> Message:
