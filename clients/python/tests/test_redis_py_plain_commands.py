@@ -332,6 +332,13 @@ client.delete("shop:job")
             self.redis.get("reused")
             self.assertEqual(len(warnings), 1)
 
+    def test_a_release_watches_the_key_again(self) -> None:
+        with patch.object(plain_commands, "MAX_WATCHED_KEYS", 1), self.installed() as warnings:
+            with self.redis.lock("long"):
+                self.use_lock("other")
+            self.redis.get("long")
+        self.assertEqual(len(warnings), 1)
+
     def test_a_release_with_a_copied_token_watches_the_key(self) -> None:
         self.redis.set("job", "token")
         with self.installed() as warnings:

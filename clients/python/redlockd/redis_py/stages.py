@@ -286,7 +286,6 @@ class StagedLock:
         """Releases the lock of `token`, or raises `LockNotOwnedError`."""
         grant = self._find_grant(token)
         if grant is None:
-            self.watch()
             was_held = await self.release_by_name(library.encode(self._lock, token))
         else:
             was_held = await self._release_grant(grant)
