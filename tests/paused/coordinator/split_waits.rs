@@ -154,11 +154,10 @@ async fn a_grant_overrules_the_mark_of_a_node_that_missed_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mark_is_rewritten_within_the_ttl_of_its_reservation() {
+async fn a_mark_is_rewritten_every_ten_seconds() {
     let world = world(3).await;
     hold(&world, named("b", spec(300_000))).await;
-    let request = multi_key_spec(&["a", "b"]);
-    let ttl = request.ttl.as_duration();
+    let request = AcquireRequest { wait: MINUTE, ..multi_key_spec(&["a", "b"]) };
     let _waiter = world.start(request).await;
     sleep(Duration::from_millis(200)).await;
 
@@ -167,6 +166,6 @@ async fn a_mark_is_rewritten_within_the_ttl_of_its_reservation() {
         node.with(|state| state.server.delete(&format!("redlockd:about:{lease}:reserved")));
     }
     assert_eq!(awaited_by_owner_of_a(&world).await, None);
-    sleep(ttl / 3).await;
+    sleep(Duration::from_secs(10)).await;
     assert_eq!(awaited_by_owner_of_a(&world).await, LockName::new("b").ok());
 }

@@ -295,10 +295,38 @@ async fn a_waiting_reader_hides_no_granted_one_and_leaves_no_note() {
     let listed = run(&proxy, &["list", "cfg"]).stdout;
     assert!(listed.contains("ann") && !listed.contains("(waiting)"), "{listed}");
 
+    assert_contains(&run(&proxy, &["list", "--owner", "pair"]).stdout, &["pair (waiting)"]);
+
     release(&mut client, &blocker).await;
     release(&mut client, &waiter.await.unwrap().lock_id).await;
     until("the notes to be deleted", async || {
         cluster.nodes[0].cli(&["KEYS", "redlockd:about:*:reserved"]).is_empty().then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_age_of_a_lease_excludes_its_wait() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let mut client = deployment.proxy.client().await;
+    let blocker = granted(&mut client, lease("last", "ann")).await.lock_id;
+
+    let request = two_names("first", "last", "pair");
+    let request = AcquireRequest { wait: seconds(200), reason: String::new(), ..request };
+    let mut waiting_client = client.clone();
+    let waiter = tokio::spawn(async move { granted(&mut waiting_client, request).await });
+    let age = || {
+        let output = run(&deployment.proxy, &["get", "first", "-o", "json"]).stdout;
+        serde_json::from_str::<Value>(&output).unwrap()["held_for_ms"].as_u64()
+    };
+    until("the reservation to be two seconds old", async || age().filter(|ms| *ms > 2_000)).await;
+
+    let released = std::time::Instant::now();
+    release(&mut client, &blocker).await;
+    waiter.await.unwrap();
+    // The stored time is rounded down.
+    until("the age to start at the grant", async || {
+        age().filter(|ms| u128::from(*ms) <= released.elapsed().as_millis() + 1)
     })
     .await;
 }

@@ -46,6 +46,7 @@ impl Api {
             context.authorizer.may_see_below(page.prefix.as_str())?;
             page.seen_by = context.authorizer.visibility();
             let restricted = page.seen_by.is_some();
+            let is_by_owner = page.owner.is_some() || host.is_some();
 
             let _permit = self
                 .admission
@@ -64,7 +65,7 @@ impl Api {
                 }
             };
 
-            self.mark_reservations(&mut response.locks).await;
+            self.mark_reservations(&mut response.locks, is_by_owner).await;
             self.add_lock_metadata(&mut response.locks).await;
             Ok((response, RequestOutcome::Ok))
         };

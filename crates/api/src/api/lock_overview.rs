@@ -223,7 +223,7 @@ impl Api {
         let entries = summary.oldest_holds().chain(summary.longest()).chain(summary.first());
         let held = self.router.to_listed_locks(entries, since);
         let mut held: Vec<proto::HeldLock> = held.into_iter().map(convert::held_lock).collect();
-        self.mark_reservations(&mut held).await;
+        self.mark_reservations(&mut held, view.filter.owner.is_some() || view.host.is_some()).await;
         self.add_lock_metadata(&mut held).await;
         response.oldest_holds = held.drain(..summary.oldest_holds().count()).collect();
         response.first = held.split_off(summary.longest().count());

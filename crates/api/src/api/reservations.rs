@@ -77,27 +77,26 @@ impl Api {
     }
 
     /// Marks the entries of a listing whose owners are still waiting. A shared lock's entry shows a
-    /// granted reader instead, if there is one.
-    pub(super) async fn mark_reservations(&self, locks: &mut [proto::HeldLock]) {
+    /// granted reader instead, unless the listing selects leases by their owner or host.
+    pub(super) async fn mark_reservations(&self, locks: &mut [proto::HeldLock], is_by_owner: bool) {
         let leases = listed_leases(locks);
         let awaited = self.router.awaited_keys(&leases).await;
 
         let mut marks = Vec::new();
         for ((lock, (name, _)), awaited) in locks.iter_mut().zip(&leases).zip(awaited) {
-            if awaited.is_some() {
-                marks.push(self.mark_reservation(name, lock));
+            if awaited.is_none() {
+                continue;
+            }
+            lock.fencing_token = None;
+            lock.waiting = true;
+            if !is_by_owner && (2..=MAX_CHECKED_LEASES).contains(&lock.holders) {
+                marks.push(self.show_granted_reader(name, lock));
             }
         }
         join_all(marks).await;
     }
 
-    async fn mark_reservation(&self, name: &LockName, lock: &mut proto::HeldLock) {
-        lock.fencing_token = None;
-        lock.waiting = true;
-        if !(2..=MAX_CHECKED_LEASES).contains(&lock.holders) {
-            return;
-        }
-
+    async fn show_granted_reader(&self, name: &LockName, lock: &mut proto::HeldLock) {
         let Ok(status) = self.router.get(name).await else { return };
         let mut response = convert::holding(status, &RelatedPathLocks::default(), 0, Vec::new());
         self.mark_waiting_holders(name, &mut response, None).await;

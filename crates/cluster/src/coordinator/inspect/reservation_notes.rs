@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::lease::identity::lease_id;
-use redlockd_engine::lease::{LeaseId, LockName, LockValue, Ttl};
+use redlockd_engine::lease::validity::ceil_millis;
+use redlockd_engine::lease::{LeaseId, LockName, LockValue};
 use redlockd_engine::waiting::reservations::ReservationNote;
 use redlockd_redis::node::Key;
 use redlockd_redis::node::calls::notes;
@@ -14,6 +15,9 @@ use redlockd_redis::node::link::operation_queue::DiscardReplyHandler;
 use super::lease_metadata::metadata_key;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::post_to_all;
+
+/// The TTL of a note, which bounds how long it outlasts a reservation that is never granted.
+const NOTE_TTL: Duration = Duration::from_secs(30);
 
 pub(super) fn reservation_key(lease: LeaseId) -> Key {
     format!("{}:reserved", metadata_key(lease)).into()
@@ -26,7 +30,6 @@ impl Coordinator {
         &self,
         leases: Vec<LockValue>,
         awaited: LockName,
-        ttl: Ttl,
         delay: Duration,
     ) -> Infallible {
         if !delay.is_zero() {
@@ -35,23 +38,22 @@ impl Coordinator {
 
         let note = ReservationNote::Waiting(awaited);
         loop {
-            self.write_reservation_notes(leases.iter(), &note, ttl);
-            self.env.sleep_until(self.now() + ttl.as_duration() / 3).await;
+            self.write_reservation_notes(leases.iter(), &note);
+            self.env.sleep_until(self.now() + NOTE_TTL / 3).await;
         }
     }
 
-    /// Queues a write of `note` for each lease. The note is deleted with the lease's metadata.
+    /// Queues a write of `note` for each lease. The release of a granted lease deletes it.
     pub(in crate::coordinator) fn write_reservation_notes<'a>(
         &self,
         leases: impl Iterator<Item = &'a LockValue>,
         note: &ReservationNote,
-        ttl: Ttl,
     ) {
         let text: Arc<str> = note.write().into();
         for value in leases {
             self.metadata_cleanup.on_written(value, Duration::ZERO);
             let key = reservation_key(lease_id(value.as_str().as_bytes()));
-            let write = notes::write(key, text.clone(), ttl.as_millis());
+            let write = notes::write(key, text.clone(), ceil_millis(NOTE_TTL));
             post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.now(), write.into());
         }
     }
