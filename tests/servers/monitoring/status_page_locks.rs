@@ -297,6 +297,10 @@ async fn a_waiting_reader_hides_no_granted_one_and_leaves_no_note() {
 
     assert_contains(&run(&proxy, &["list", "--owner", "pair"]).stdout, &["pair (waiting)"]);
 
+    // The note would otherwise expire while the test waits for its deletion.
+    let note = cluster.nodes[0].cli(&["KEYS", "redlockd:about:*:reserved"]);
+    assert_eq!(cluster.nodes[0].cli(&["PEXPIRE", &note, "3600000"]), "1", "{note}");
+
     release(&mut client, &blocker).await;
     release(&mut client, &waiter.await.unwrap().lock_id).await;
     until("the notes to be deleted", async || {
