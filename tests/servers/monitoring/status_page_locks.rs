@@ -310,6 +310,41 @@ async fn a_waiting_reader_hides_no_granted_one_and_leaves_no_note() {
 }
 
 #[tokio::test]
+async fn a_waiting_hold_is_neither_a_hold_nor_a_holder() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+    let blocker = granted(&mut client, subtree("//w", "ann")).await.lock_id;
+
+    let request = |name, owner| AcquireRequest { wait: seconds(200), ..long_hold(name, owner) };
+    let (mut keeper, mut other) = (client.clone(), client.clone());
+    let (kept, revoked) = (request("//w/1", "keeper"), request("//w/2", "other"));
+    let keeper = tokio::spawn(async move { granted(&mut keeper, kept).await });
+    tokio::spawn(async move { other.acquire(revoked).await });
+
+    let listed = until("the reservations to be marked", async || {
+        let listed = run(proxy, &["list"]).stdout;
+        (listed.contains("keeper (waiting)") && listed.contains("other (waiting)"))
+            .then_some(listed)
+    })
+    .await;
+    assert!(!listed.contains("hold until"), "{listed}");
+    let state: Value =
+        serde_json::from_str(&run(proxy, &["get", "//w/1", "-o", "json"]).stdout).unwrap();
+    assert!(state["waiting"] == true && state["until"].is_null(), "{state}");
+
+    let revoked = run(proxy, &["revoke", "//w/2", "--reason", "test"]).stdout;
+    assert!(revoked.contains("other") && !revoked.contains("held by"), "{revoked}");
+
+    release(&mut client, &blocker).await;
+    keeper.await.unwrap();
+    until("the granted hold to be listed", async || {
+        run(proxy, &["list", "//w/1"]).stdout.contains("hold until").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn the_age_of_a_lease_excludes_its_wait() {
     let deployment = Deployment::nodes(1).patient().start().await;
     let mut client = deployment.proxy.client().await;

@@ -42,6 +42,8 @@ impl Api {
                 holder.reason = metadata.reason;
                 holder.identity = identity.unwrap_or_default();
             }
+            // A hold starts with its grant.
+            holder.hold_left.take_if(|_| holder.waiting);
             holder.hold_ends_in = self.hold_ends_in(holder.hold_left);
         }
         response
@@ -67,7 +69,8 @@ impl Api {
             // Without metadata, a long key may be another program's.
             is_hold |= lock.held_for.is_some()
                 && self.router.outlasts_leases(name, proto::duration(lock.time_left));
-            lock.hold_left = if is_hold && lock.holders == 0 { lock.time_left } else { None };
+            lock.hold_left =
+                lock.time_left.filter(|_| is_hold && lock.holders == 0 && !lock.waiting);
             lock.hold_ends_in = self.hold_ends_in(lock.hold_left);
         }
     }
