@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
+use redlockd::proto::{AcquireRequest, LockMode};
+
 use super::run::wait_for_line;
 use super::{CONFLICT, DONE, TEMPORARY, USAGE, assert_failed, assert_succeeded, objects};
 use crate::api::access::permissions::AccessFixture;
@@ -340,6 +342,43 @@ async fn a_run_past_midnight_is_reported_on_the_next_day_and_does_not_count_for_
     finish(job).await;
     assert_eq!(second.at("2026-12-27 22:00:00").attempt(args), "");
     assert_eq!(second.at("2026-12-28 03:00:00").attempt(args), "2026-12-28");
+}
+
+#[tokio::test]
+async fn a_waiter_neither_counts_as_a_hung_run_nor_hides_one() {
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    let mut client = proxy.client().await;
+    let machine = Machine::new(proxy);
+    machine.at("2026-12-28 03:00:00");
+
+    let lease = |name: &str, owner: &str, day: &str| AcquireRequest {
+        owner: owner.to_owned(),
+        reason: format!("run for the period {day}"),
+        ttl: seconds(240),
+        wait: seconds(200),
+        ..request_for(name)
+    };
+    let mut waiters = tokio::task::JoinSet::new();
+    for (tree, day) in [("//current", "2026-12-28"), ("//hung", "2026-12-27")] {
+        let mode = LockMode::All.into();
+        granted(&mut client, AcquireRequest { subtree: true, mode, ..lease(tree, "ann", day) })
+            .await;
+
+        let name = format!("{tree}/job");
+        let (mut client, request) = (client.clone(), lease(&name, "bob", "2026-12-27"));
+        waiters.spawn(async move { client.acquire(request).await });
+        until("the reservation to have its reason", async || {
+            let state = run(proxy, &["get", &name, "-o", "json"]).stdout;
+            (state.contains(r#""waiting":true"#) && state.contains("2026-12-27")).then_some(())
+        })
+        .await;
+    }
+
+    let refused = machine.run("//current/job --once-per day", PRINT);
+    assert_eq!(refused.code, CONFLICT, "{}", refused.stderr);
+    let hung = machine.run("//hung/job --once-per day", PRINT);
+    assert_failed(&hung, TEMPORARY, &["//hung is held by ann"]);
 }
 
 #[tokio::test]
