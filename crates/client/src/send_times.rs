@@ -148,6 +148,7 @@ mod tests {
     proptest! {
         /// Thinning bounds memory use and never yields a time later than the actual send time.
         #[test]
+        #[ignore = "slow"]
         fn validity_never_starts_after_the_send_time(
             steps in proptest::collection::vec((1_u64..5, 0_u64..50, prop::option::weighted(0.01, 0_u64..9_000)), 1..6_000)
         ) {

@@ -71,6 +71,7 @@ async fn the_next_request_takes_over_the_kept_keys_and_the_last_one_releases_the
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn the_next_request_takes_over_all_kept_keys_at_once_although_they_have_waiters() {
     let world = world(3).await;
     let names = ["a", "b", "c", "d", "e", "f"];

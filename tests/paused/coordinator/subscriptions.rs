@@ -219,6 +219,7 @@ fn nodes_from_first(world: &TestCluster) -> impl Iterator<Item = &FakeNode> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_release_that_reaches_one_node_early_is_taken_without_a_poll() {
     for (count, quorum) in [(3, 2), (5, 3)] {
         for early in 0..count {

@@ -50,6 +50,7 @@ async fn grants(world: &TestCluster, request: &AcquireRequest, count: usize, job
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_stored_request_ends_a_turn_without_any_subscriber() {
     let semaphore = AcquireRequest { slots: 2, ..waiting() };
     for request in [waiting(), semaphore, multi_key_spec(&["//a/b"])] {

@@ -263,6 +263,7 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn no_value_leaks_and_no_set_is_sent_twice() {
     let seeds = match std::env::var("SEED") {
         Ok(seed) => vec![seed.parse().unwrap()],

@@ -1253,6 +1253,7 @@ proptest! {
     /// For any sequence of responses: no lease outlasts its reported expiry, a lease past its
     /// deadline is marked lost, no timer stays overdue, and finished entries leave no state behind.
     #[test]
+    #[ignore = "slow"]
     fn no_lease_outlasts_its_reported_expiry(steps in steps(), has_others: bool) {
         let mut harness = Harness::connected(has_others);
         let mut expiries = ReportedExpiries::default();

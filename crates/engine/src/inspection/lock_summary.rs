@@ -344,6 +344,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn the_summary_matches_a_direct_count(rows in prop::collection::btree_map("[a-c]{1,6}", "[xyz](:1)?", 0..200)) {
             let rows: Vec<(String, String)> = rows.into_iter().collect();
             let digest = digest(view("a"), &rows);

@@ -825,6 +825,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_million_names_used_once_leave_nothing() {
         let mut queues = WaitQueues::<_, ()>::new(1);
         for round in 0..10 {

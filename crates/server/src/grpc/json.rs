@@ -226,6 +226,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn every_message_round_trips_through_json(seed: u64) {
             let mut rng = StdRng::seed_from_u64(seed);
             for descriptor in DESCRIPTOR_POOL.all_messages().filter(|descriptor| descriptor.package_name() == "redlock.v1") {

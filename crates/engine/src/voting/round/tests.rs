@@ -100,6 +100,7 @@ proptest! {
     /// A round decides exactly once, at the first reply after which all possible remaining replies
     /// give the same outcome.
     #[test]
+    #[ignore = "slow"]
     fn decided_as_early_as_possible_and_never_contradicted(history in history()) {
         let nodes = history.len();
         let mut round = sent(nodes);

@@ -537,6 +537,7 @@ mod tests {
     proptest! {
         /// Checks that evictions never make the history claim a longer complete period than it has.
         #[test]
+        #[ignore = "slow"]
         fn history_is_complete_since_the_reported_time(
             events in prop::collection::vec((0_usize..200, prop::sample::select(vec![0_u64, 5_000])), 0..1_500),
         ) {
